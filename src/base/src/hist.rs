@@ -58,6 +58,23 @@ impl Hist {
         self.max_nanos = self.max_nanos.max(other.max_nanos);
     }
 
+    /// What was counted since this histogram was `earlier`. The maximum is only as exact as its
+    /// bucket.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let mut rest = self.clone();
+        for (count, before) in rest.buckets.iter_mut().zip(earlier.buckets.iter()) {
+            *count = count.saturating_sub(*before);
+        }
+        rest.count = rest.buckets.iter().sum();
+        rest.sum_nanos = self.sum_nanos.saturating_sub(earlier.sum_nanos);
+        let edge = rest.buckets().last().map_or(0, |(edge, _)| edge);
+        if edge < VALUE_MAX_NANOS {
+            rest.max_nanos = self.max_nanos.min(edge);
+        }
+        rest
+    }
+
     /// How many latencies were counted.
     #[must_use]
     pub const fn count(&self) -> u64 {
@@ -144,7 +161,7 @@ impl Default for Hist {
 
 /// The bucket that counts `nanos`.
 #[inline]
-fn bucket_of(nanos: u64) -> usize {
+pub(crate) fn bucket_of(nanos: u64) -> usize {
     let nanos = nanos.min(VALUE_MAX_NANOS);
     // Shift away all but the top five bits, which leaves a value from 16 to 31. Each bit that is
     // shifted away skips 16 buckets. For example, 1,100 has the shift 6, and falls into bucket
@@ -158,7 +175,7 @@ fn bucket_of(nanos: u64) -> usize {
 }
 
 /// The largest value that `bucket` counts.
-const fn highest_of(bucket: usize) -> u64 {
+pub(crate) const fn highest_of(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     if bucket < 2 * STEPS {
         return bucket;
@@ -168,8 +185,8 @@ const fn highest_of(bucket: usize) -> u64 {
     ((step + 1) << shift) - 1
 }
 
-/// The bounds of the classic histogram in nanoseconds: 1 us to 1 s.
-pub const CLASSIC_BOUNDS_NANOS: [u64; 19] = [
+/// The bounds of the classic histogram in nanoseconds: 1 us to a minute.
+pub const CLASSIC_BOUNDS_NANOS: [u64; 24] = [
     1_000,
     2_500,
     5_000,
@@ -189,6 +206,11 @@ pub const CLASSIC_BOUNDS_NANOS: [u64; 19] = [
     250_000_000,
     500_000_000,
     1_000_000_000,
+    2_500_000_000,
+    5_000_000_000,
+    10_000_000_000,
+    25_000_000_000,
+    60_000_000_000,
 ];
 
 /// The longest latency with a bucket of its own: 2^36 - 1 ns, 68.7 s.
@@ -254,7 +276,7 @@ mod tests {
         let mut hist = Hist::new();
         hist.record_n(900, 3);
         hist.record_n(1_000, 1);
-        hist.record_n(2_000_000_000, 5);
+        hist.record_n(61_000_000_000, 5);
         let classic = hist.classic();
         assert_eq!(classic[0], 3, "1,000 ns shares a bucket with longer ones");
         assert_eq!(classic[1..], [4; CLASSIC_BOUNDS_NANOS.len() - 1]);

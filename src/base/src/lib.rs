@@ -19,6 +19,7 @@
 //! | [`throttle`] | the limit on how often a warning is repeated |
 //! | [`slot_index`] | a hash index that never rehashes much at once |
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
+//! | [`recent`] | latencies and times of about the last minute |
 //! | [`jetstream`], [`mqtt`], [`system`] | what other layers know of these parts of the server |
 //! | [`store_dir`], [`encryption`] | where a server's store is, and its keys |
 //! | [`secrets`] | names and keys that peers cannot guess |
@@ -52,6 +53,7 @@ pub mod memory;
 pub mod mqtt;
 pub mod percent;
 pub mod pool;
+pub mod recent;
 pub mod report;
 pub mod secrets;
 pub mod slot_index;

@@ -8,8 +8,8 @@
 //! A request that scans connections or subscriptions first takes a permit from the semaphore
 //! `scans`, which limits how many such requests load the shards at once.
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -89,7 +89,7 @@ pub(super) enum Params {
     Raftz(raftz::Params),
     Healthz(healthz::Params),
     Latencyz { buckets: bool },
-    Servicez,
+    Servicez { members: bool },
     Slowz,
 }
 
@@ -119,7 +119,7 @@ impl Params {
             Body::Raftz => Self::Raftz(raftz::Params::from_query(query)),
             Body::Healthz => Self::Healthz(healthz::Params::from_query(query)?),
             Body::Latencyz => Self::Latencyz { buckets: query.boolean("buckets")? },
-            Body::Servicez => Self::Servicez,
+            Body::Servicez => Self::Servicez { members: query.boolean("members")? },
             Body::Slowz => Self::Slowz,
         })
     }
@@ -159,11 +159,23 @@ impl Params {
             Body::Jsz => Self::Jsz(parse_options(options)?),
             Body::Raftz => Self::Raftz(parse_options(options)?),
             Body::Healthz => Self::Healthz(parse_options(options)?),
-            Body::Latencyz => Self::Latencyz { buckets: false },
-            Body::Servicez => Self::Servicez,
+            Body::Latencyz => {
+                Self::Latencyz { buckets: parse_options::<Details>(options)?.buckets }
+            }
+            Body::Servicez => {
+                Self::Servicez { members: parse_options::<Details>(options)?.members }
+            }
             Body::Slowz => Self::Slowz,
         })
     }
+}
+
+/// The JSON options of `/latencyz` and `/servicez`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Details {
+    buckets: bool,
+    members: bool,
 }
 
 /// Why a request failed. The text is the description that the requester sees.
@@ -287,7 +299,10 @@ impl Monitor {
             Params::Latencyz { buckets } => {
                 renderer.render(&latencyz::latencyz(source, buckets).await)
             }
-            Params::Servicez => renderer.render(&servicez::servicez(source).await),
+            Params::Servicez { members } => {
+                let _permit = if members { Some(self.scans.acquire().await) } else { None };
+                renderer.render(&servicez::servicez(source, members).await)
+            }
             Params::Slowz => renderer.render(&slowz::slowz(source).await),
         }
     }

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::format::{duration, is_zero, time, uptime};
 use super::query::{Query, Subs};
 use super::subsz::SubscriptionDetail;
-use super::{GLOBAL_ACCOUNT, LIST_DEFAULT, Source, gather};
+use super::timing::TimingFields;
+use super::{GLOBAL_ACCOUNT, LIST_DEFAULT, Source, gather, workers};
 
 /// Builds the response.
 pub(super) async fn connz(source: &dyn Source, mut params: Params) -> Connz {
@@ -29,6 +30,10 @@ pub(super) async fn connz(source: &dyn Source, mut params: Params) -> Connz {
     }
     if !params.subject.is_empty() {
         params.find_subscribers(source).await;
+    }
+    if let Some(pull) = params.pull {
+        let found = workers::find(source, vec![pull]).await;
+        params.workers = found.into_iter().map(|worker| worker.cid).collect();
     }
     let mut page = Page::new(params, clocks);
     page.gather(source).await;
@@ -64,6 +69,8 @@ pub(super) struct Options {
     filter_subject: String,
     /// Only connections with this text in a name or address, for the dashboard.
     search: String,
+    /// Only the connection that has sent the pull request with this id.
+    pull: String,
 }
 
 /// The validated parameters.
@@ -83,6 +90,9 @@ pub(super) struct Params {
     subject: String,
     /// The cids subscribed to `subject`, if it is set.
     subscribers: BTreeSet<u64>,
+    pull: Option<u32>,
+    /// The cids that have sent `pull`, if it is set.
+    workers: BTreeSet<u64>,
 }
 
 /// The connection state filter.
@@ -109,6 +119,8 @@ enum Sort {
     Stop,
     Reason,
     Rtt,
+    Lag,
+    Busy,
 }
 
 impl Params {
@@ -133,6 +145,7 @@ impl Params {
             mqtt_client: query.text("mqtt_client").into(),
             filter_subject: String::new(),
             search: String::new(),
+            pull: query.text("pull").into(),
         })
     }
 
@@ -146,7 +159,13 @@ impl Params {
             return Err("filter by subject only valid with account filtering".into());
         }
         let cid = Some(options.cid).filter(|cid| *cid > 0);
+        let pull = workers::parse_pull(&options.pull);
+        if pull.is_none() && !options.pull.is_empty() {
+            return Err("pull must be the hexadecimal id of an oldest_job in /jsz".into());
+        }
         Ok(Self {
+            pull,
+            workers: BTreeSet::new(),
             sort: Sort::parse(&options.sort, state)?,
             auth: options.auth,
             subs: Subs::new(options.subscriptions, options.subscriptions_detail),
@@ -189,6 +208,7 @@ impl Params {
             && (self.user.is_empty() || connection.authorized_user == self.user)
             && (self.mqtt_client.is_empty() || connection.mqtt_client == self.mqtt_client)
             && (self.subject.is_empty() || self.subscribers.contains(&connection.cid))
+            && (self.pull.is_none() || self.workers.contains(&connection.cid))
     }
 
     async fn find_subscribers(&mut self, source: &dyn Source) {
@@ -254,6 +274,8 @@ impl Sort {
             "stop" => Self::Stop,
             "reason" => Self::Reason,
             "rtt" => Self::Rtt,
+            "lag" => Self::Lag,
+            "busy" => Self::Busy,
             _ => return Err(format!("invalid sorting option: {text}")),
         };
         if matches!(sort, Self::Stop | Self::Reason) && state != StateFilter::Closed {
@@ -281,6 +303,8 @@ impl Sort {
             Self::Stop => b.end.map(|end| end.at).cmp(&a.end.map(|end| end.at)),
             Self::Reason => reason(a).cmp(reason(b)),
             Self::Rtt => b.rtt.cmp(&a.rtt),
+            Self::Lag => b.timing.lag.cmp(&a.timing.lag),
+            Self::Busy => b.timing.busy_last_minute.cmp(&a.timing.busy_last_minute),
         };
         order.then(a.cid.cmp(&b.cid))
     }
@@ -465,6 +489,8 @@ struct Connection {
     tags: Vec<Box<str>>,
     #[serde(skip_serializing_if = "String::is_empty")]
     mqtt_client: String,
+    #[serde(flatten)]
+    timing: TimingFields,
 }
 
 impl Connection {
@@ -500,6 +526,7 @@ impl Connection {
             in_bytes: report.in_bytes,
             out_bytes: report.out_bytes,
             stalls: report.stalls,
+            timing: report.timing.into(),
             throttled: (!report.throttled.is_zero()).then(|| duration(report.throttled)),
             subscriptions: report.subscriptions,
             name: report.name,

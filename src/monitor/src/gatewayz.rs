@@ -13,6 +13,7 @@ use super::format::{duration, is_zero, time, uptime};
 use super::query::{Query, Subs};
 use super::routez::{Lists, lists};
 use super::suspected::Suspected;
+use super::timing::{LinkOrder, TimingFields};
 use super::{Source, gather};
 
 /// The request options.
@@ -28,6 +29,8 @@ pub(super) struct Params {
     /// Whether the accounts of outbound gateways list their subjects.
     subscriptions: bool,
     subscriptions_detail: bool,
+    /// The order of the inbound connections of each cluster.
+    sort: LinkOrder,
 }
 
 impl Params {
@@ -46,6 +49,7 @@ impl Params {
             account_name: account_name.to_owned(),
             subscriptions: subs == Subs::Subjects,
             subscriptions_detail: subs == Subs::Detail,
+            sort: LinkOrder::from_query(query),
         })
     }
 
@@ -68,6 +72,7 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
     let suspected = Suspected::new(&reports);
     let mut reports: Vec<_> = reports.into_iter().flat_map(|report| report.gateways).collect();
     reports.retain(|report| params.name.is_empty() || params.name == report.cluster);
+    params.sort.sort(&mut reports, |report| report.connection.timing.lag);
     let cids: BTreeSet<_> = reports.iter().map(|report| report.connection.cid).collect();
     let is_wanted =
         |sub: &SubscriptionReport| cids.contains(&sub.cid) && params.selects(&sub.account);
@@ -189,6 +194,8 @@ struct Connection {
     subscriptions: u32,
     #[serde(skip_serializing_if = "String::is_empty")]
     name: String,
+    #[serde(flatten)]
+    timing: TimingFields,
 }
 
 impl Connection {
@@ -210,6 +217,7 @@ impl Connection {
             out_bytes: report.out_bytes,
             subscriptions,
             name: report.name,
+            timing: report.timing.into(),
         }
     }
 }

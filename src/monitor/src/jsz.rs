@@ -99,6 +99,7 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
     let mut report = report.unwrap_or_default();
     if streams {
         add_streams(&mut report, source, request).await;
+        super::workers::name_workers(source, &mut report).await;
     }
     Jsz {
         stats: Stats::new(&report),

@@ -17,25 +17,23 @@ use super::format::time;
 pub(super) async fn latencyz(source: &dyn Source, buckets: bool) -> Latencyz {
     let request = ReportRequest { latency: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
-    let latency = |(stage, hist): (&Stage, &Hist)| Latency {
-        buckets: if buckets { hist.buckets().collect() } else { Vec::new() },
-        ..Latency::new(*stage, hist)
-    };
+    let totals = merged(reports.iter().flat_map(|report| &report.latency));
+    let recent = merged(reports.iter().flat_map(|report| &report.latency_last_minute));
     Latencyz {
         server_id: source.details().server_id.clone(),
         now: time(source.clocks().wall),
-        stages: merged(&reports).iter().map(latency).collect(),
+        stages: StageLatency::list(&totals, &recent, buckets),
         shards: reports.iter().map(ShardLatency::new).collect(),
     }
 }
 
 /// Merges the shards' histograms by stage.
-fn merged(reports: &[ShardReport]) -> BTreeMap<Stage, Hist> {
+fn merged<'a>(hists: impl Iterator<Item = &'a (Stage, Hist)>) -> Vec<(Stage, Hist)> {
     let mut all: BTreeMap<Stage, Hist> = BTreeMap::new();
-    for (stage, hist) in reports.iter().flat_map(|report| &report.latency) {
+    for (stage, hist) in hists {
         all.entry(*stage).or_default().merge(hist);
     }
-    all
+    all.into_iter().collect()
 }
 
 /// The `/latencyz` response.
@@ -43,7 +41,7 @@ fn merged(reports: &[ShardReport]) -> BTreeMap<Stage, Hist> {
 pub(super) struct Latencyz {
     server_id: String,
     now: String,
-    stages: Vec<Latency>,
+    stages: Vec<StageLatency>,
     shards: Vec<ShardLatency>,
 }
 
@@ -52,24 +50,46 @@ struct ShardLatency {
     shard: u16,
     /// The CPU time since the start, without busy polling.
     busy_seconds: f64,
-    stages: Vec<Latency>,
+    stages: Vec<StageLatency>,
 }
 
 impl ShardLatency {
     fn new(report: &ShardReport) -> Self {
-        let stages = report.latency.iter().map(|(stage, hist)| Latency::new(*stage, hist));
         Self {
             shard: report.shard.0,
             busy_seconds: report.busy.as_secs_f64(),
-            stages: stages.collect(),
+            stages: StageLatency::list(&report.latency, &report.latency_last_minute, false),
         }
     }
 }
 
-/// Percentiles of one stage since the start. Each is at most 1/16 too high, `max_ns` is exact.
 #[derive(Debug, Serialize)]
-struct Latency {
+struct StageLatency {
     stage: &'static str,
+    #[serde(flatten)]
+    since_start: Latency,
+    last_minute: Latency,
+}
+
+impl StageLatency {
+    fn list(totals: &[(Stage, Hist)], recent: &[(Stage, Hist)], buckets: bool) -> Vec<Self> {
+        let describe = |(stage, total): &(Stage, Hist)| {
+            let recent = recent.iter().find(|(of, _)| of == stage);
+            Self {
+                stage: stage.name(),
+                since_start: Latency::new(total, buckets),
+                last_minute: recent
+                    .map(|(_, hist)| Latency::new(hist, buckets))
+                    .unwrap_or_default(),
+            }
+        };
+        totals.iter().map(describe).collect()
+    }
+}
+
+/// Percentiles, each at most 1/16 too high. `max_ns` since the start is exact.
+#[derive(Debug, Default, Serialize)]
+struct Latency {
     count: u64,
     mean_ns: u64,
     p50_ns: u64,
@@ -84,9 +104,8 @@ struct Latency {
 }
 
 impl Latency {
-    fn new(stage: Stage, hist: &Hist) -> Self {
+    fn new(hist: &Hist, buckets: bool) -> Self {
         Self {
-            stage: stage.name(),
             count: hist.count(),
             mean_ns: hist.sum_nanos().checked_div(hist.count()).unwrap_or(0),
             p50_ns: hist.percentile_nanos(50.0),
@@ -95,7 +114,7 @@ impl Latency {
             p999_ns: hist.percentile_nanos(99.9),
             p9999_ns: hist.percentile_nanos(99.99),
             max_ns: hist.max_nanos(),
-            buckets: Vec::new(),
+            buckets: if buckets { hist.buckets().collect() } else { Vec::new() },
         }
     }
 }

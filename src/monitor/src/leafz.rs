@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::format::{duration, is_false, time};
 use super::query::Query;
 use super::suspected::Suspected;
+use super::timing::{LinkOrder, TimingFields};
 use super::{Source, gather};
 
 /// The `/leafz` options.
@@ -20,6 +21,7 @@ pub(super) struct LeafParams {
     subscriptions: bool,
     /// Only leaf nodes bound to this account.
     account: String,
+    sort: LinkOrder,
 }
 
 impl LeafParams {
@@ -29,7 +31,11 @@ impl LeafParams {
     /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let account = query.text("acc").to_owned();
-        Ok(Self { subscriptions: query.boolean("subs")?, account })
+        Ok(Self {
+            subscriptions: query.boolean("subs")?,
+            account,
+            sort: LinkOrder::from_query(query),
+        })
     }
 }
 
@@ -58,6 +64,7 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
         })
         .await;
     }
+    params.sort.sort(&mut leafs, |leaf| leaf.timing.lag_us);
     Leafz {
         server_id: source.details().server_id.clone(),
         now: time(source.clocks().wall),
@@ -102,12 +109,15 @@ struct Leaf {
     unix_socket: bool,
     /// `connected` or `suspected` (Ringmesh only).
     state: &'static str,
+    #[serde(flatten)]
+    timing: TimingFields,
 }
 
 impl Leaf {
     fn new(report: ConnectionReport, suspected: &Suspected) -> Self {
         Self {
             state: suspected.state(report.cid),
+            timing: report.timing.into(),
             id: report.cid,
             name: report.name,
             is_spoke: report.kind == ConnectionKind::Hub,

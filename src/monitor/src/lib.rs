@@ -13,6 +13,7 @@
 //! - Each JSON endpoint has a module of its name, such as `varz`, `connz`, `jsz` or `healthz`.
 //!   `metrics` serves Prometheus, `ui` the dashboard and `index` the list of links.
 //! - `gather` scans connections and subscriptions, and `inventory` selects streams and consumers.
+//! - `timing` has the lag and the cost of a connection, and `workers` finds who holds a job.
 //! - `format` writes JSON, times and durations as Go does, `process` measures CPU and memory, and
 //!   `mesh` defines the [`MeshView`] of the cluster.
 //!
@@ -54,8 +55,10 @@ mod servicez;
 mod slowz;
 mod subsz;
 mod suspected;
+mod timing;
 mod ui;
 mod varz;
+mod workers;
 
 use std::cell::Ref;
 use std::collections::BTreeMap;

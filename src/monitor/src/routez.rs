@@ -16,6 +16,7 @@ use super::format::{Float, duration, ratio, time, uptime};
 use super::mesh::{Member, MeshView, RouteRules};
 use super::query::{Query, Subs};
 use super::subsz::SubscriptionDetail;
+use super::timing::{LinkOrder, TimingFields};
 use super::{Source, gather};
 
 /// The shortest silence that is reported. It exceeds the RTT of any usable network.
@@ -29,6 +30,7 @@ pub(super) struct Params {
     subscriptions_detail: bool,
     /// Whether to send a PING on each route, so that the next request shows a fresh RTT.
     ping: bool,
+    sort: LinkOrder,
 }
 
 impl Params {
@@ -42,6 +44,7 @@ impl Params {
             subscriptions: subs == Subs::Subjects,
             subscriptions_detail: subs == Subs::Detail,
             ping: query.boolean("ping")?,
+            sort: LinkOrder::from_query(query),
         })
     }
 
@@ -58,6 +61,7 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
     let shards = source.reports(request).await;
     let mut reports: Vec<_> = shards.into_iter().flat_map(|report| report.routes).collect();
     reports.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+    params.sort.sort(&mut reports, |report| report.timing.lag);
     let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
     let mut subscriptions = match subs {
         Subs::No => BTreeMap::new(),
@@ -157,7 +161,7 @@ impl Pair {
     }
 }
 
-/// One route. `ringmesh` is an extension.
+/// One route. `timing` and `ringmesh` are extensions.
 #[derive(Debug, Serialize)]
 struct Route {
     rid: u64,
@@ -187,6 +191,8 @@ struct Route {
     #[serde(skip_serializing_if = "Option::is_none")]
     account: Option<String>,
     compression: &'static str,
+    #[serde(flatten)]
+    timing: TimingFields,
     ringmesh: RouteExtensions,
 }
 
@@ -235,6 +241,7 @@ impl Route {
             lists,
             account: report.account.clone(),
             compression: report.compression,
+            timing: report.timing.into(),
             ringmesh: RouteExtensions::new(report),
         }
     }

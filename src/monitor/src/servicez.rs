@@ -1,22 +1,54 @@
 //! `/servicez`: the latency of the queue groups that respond to requests. nats-server has no such
 //! endpoint.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use ringmesh_base::report::{ReportRequest, SERVICES_MAX, ServiceReport};
+use ringmesh_base::recent::Percentiles;
+use ringmesh_base::report::{MemberReport, ReportRequest, SERVICES_MAX, ServiceReport};
 use serde::Serialize;
 
 use super::format::time;
 use super::{Source, gather};
 
+/// The most members that are listed per service.
+const MEMBERS_MAX: usize = 1000;
+
 /// Builds the response.
-pub(super) async fn servicez(source: &dyn Source) -> Servicez {
-    let services = collect(source).await.into_iter().map(Service::new).collect();
+pub(super) async fn servicez(source: &dyn Source, lists_members: bool) -> Servicez {
+    let mut services: Vec<_> = collect(source).await.into_iter().map(Service::new).collect();
+    if lists_members {
+        let mut members = members(source).await;
+        for Service { account, subject, queue, members: listed, .. } in &mut services {
+            let key = (account.clone(), subject.clone(), queue.clone());
+            *listed = Some(members.remove(&key).unwrap_or_default());
+        }
+    }
     Servicez {
         server_id: source.details().server_id.clone(),
         now: time(source.clocks().wall),
         services,
     }
+}
+
+/// The members of each service, the slowest first.
+async fn members(source: &dyn Source) -> BTreeMap<(String, String, String), Vec<Member>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    let request = |slots| ReportRequest { members: Some(slots), ..ReportRequest::default() };
+    gather::scan(source, request, |report| {
+        for mut member in report.members {
+            all.entry(std::mem::take(&mut member.service)).or_default().push(Member::new(member));
+        }
+        report.member_slots
+    })
+    .await;
+    for members in all.values_mut() {
+        // A member that hangs has no latencies, and must not be the one that is left out.
+        let hangs = |member: &Member| member.p50_us == 0 && member.unanswered > 0;
+        members.sort_by_key(|member| (Reverse((hangs(member), member.p50_us)), member.cid));
+        members.truncate(MEMBERS_MAX);
+    }
+    all
 }
 
 /// The services of all shards, merged, and ordered by account, subject and queue.
@@ -71,11 +103,35 @@ struct Service {
     p90_us: u64,
     p99_us: u64,
     max_us: u64,
+    last_minute: Percentiles,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    members: Option<Vec<Member>>,
+}
+
+/// The totals of one member, and its percentiles of the last minute.
+#[derive(Debug, Serialize)]
+struct Member {
+    cid: u64,
+    name: String,
+    responses: u64,
+    errors: u64,
+    unanswered: u64,
+    p50_us: u64,
+    p99_us: u64,
+}
+
+impl Member {
+    fn new(report: MemberReport) -> Self {
+        let MemberReport { cid, name, responses, errors, unanswered, last_minute, .. } = report;
+        let Percentiles { p50_us, p99_us, .. } = last_minute;
+        Self { cid, name, responses, errors, unanswered, p50_us, p99_us }
+    }
 }
 
 impl Service {
     fn new(report: ServiceReport) -> Self {
-        let ServiceReport { account, subject, queue, latency, errors, unanswered } = report;
+        let ServiceReport { account, subject, queue, latency, last_minute, errors, unanswered } =
+            report;
         let micros = |nanos: u64| nanos.div_ceil(1000);
         Self {
             account,
@@ -89,6 +145,8 @@ impl Service {
             p90_us: micros(latency.percentile_nanos(90.0)),
             p99_us: micros(latency.percentile_nanos(99.0)),
             max_us: micros(latency.max_nanos()),
+            last_minute: Percentiles::of(&last_minute),
+            members: None,
         }
     }
 }

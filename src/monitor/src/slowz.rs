@@ -1,4 +1,4 @@
-//! `/slowz`: the latest stalls and slow consumers. nats-server has no such endpoint.
+//! `/slowz`: the latest lags, stalls and slow consumers. nats-server has no such endpoint.
 //!
 //! Each shard keeps its latest incidents. This module merges the shards' lists.
 
@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use super::Source;
 use super::format::{duration, time};
+use super::timing::micros;
 
 /// Builds the response.
 pub(super) async fn slowz(source: &dyn Source) -> Slowz {
@@ -59,6 +60,7 @@ struct Entry {
     #[serde(skip_serializing_if = "String::is_empty")]
     account: String,
     pending_bytes: usize,
+    lag_us: u64,
     /// The subjects of the messages that were waiting for the recipient.
     subjects: Vec<Subject>,
     /// What the kernel's TCP statistics blame: `receiver`, `network` or `unknown`.
@@ -70,6 +72,7 @@ struct Entry {
 impl Entry {
     fn new(incident: &Incident, clocks: Clocks) -> Self {
         let (r#type, reason, shed_msgs) = match incident.what {
+            IncidentKind::Lag => ("lag", None, None),
             IncidentKind::Stall => ("stall", None, None),
             IncidentKind::SlowConsumer(reason) => ("slow_consumer", Some(reason.as_str()), None),
             IncidentKind::Shed(messages) => ("shed", None, Some(messages)),
@@ -87,6 +90,7 @@ impl Entry {
             authorized_user: incident.user.clone(),
             account: incident.account.clone(),
             pending_bytes: incident.pending_bytes,
+            lag_us: micros(incident.lag),
             subjects: incident.subjects.iter().cloned().map(Subject::new).collect(),
             cause: match incident.tcp.and_then(|tcp| tcp.bottleneck()) {
                 Some(Bottleneck::Receiver) => "receiver",

@@ -247,6 +247,7 @@ driver! {
 
 impl Engine {
     responder!();
+    recorder!();
     notifier!();
     trace_recorder!();
     dialer!();
@@ -274,6 +275,7 @@ impl Engine {
 
 #[cfg(test)]
 impl crate::testing::Rig {
+    recorder!();
     client!();
     route!();
     closer!();

@@ -261,7 +261,7 @@ impl InlineTurns {
         let clocks = Clocks { now, wall: ring.clocks().wall_at(now) };
         engine.begin_turn(Turn::Inline { budget }, clocks, now);
         self.last = slot.complete_sends(engine, &mut self.done);
-        engine.read_shard_messages();
+        engine.read_shard_messages(&|socket| ring.tcp_stats(socket));
         engine.end_turn(&|| ring.clock(), &|socket| ring.tcp_stats(socket));
         engine.measure_turn(ring.clock());
 

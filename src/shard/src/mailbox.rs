@@ -295,14 +295,14 @@ impl MailboxDriver<'_> {
 
 impl Engine {
     /// Processes commands and mailbox messages within the turn's budget.
-    pub(crate) fn read_shard_messages(&mut self) {
+    pub(crate) fn read_shard_messages(&mut self, sample: crate::SampleSocket<'_>) {
         self.routing.incoming.has_more = false;
         let mut batches = 0;
         // Whoever sends a command also rings the doorbell, so an own turn follows.
         while self.cx.turn == Turn::Own
             && let Some(command) = self.cx.mail.next_command()
         {
-            self.on_command(command);
+            self.on_command(command, sample);
             self.reader().resume_woken();
         }
         let bulk_work = self.flow.bulk_work(&self.cx);

@@ -615,6 +615,7 @@ fn publishes_client_advisories() {
         out_bytes: 50,
         stalls: 0,
         throttled: Duration::ZERO,
+        timing: ringmesh_base::report::Timing::default(),
         subscriptions: 0,
         compression: "off",
         name: "n".into(),

@@ -7,6 +7,7 @@ mod addresses;
 mod closing;
 mod dashboard;
 mod dedicated;
+mod delays;
 mod descriptors;
 mod diagnostics;
 mod doctor;

@@ -27,7 +27,9 @@ fn a_client_that_stops_reading_stalls_and_becomes_a_slow_consumer() {
         subjects.iter().map(|entry| &entry["subject"]).collect::<Vec<_>>(),
         ["heavy", "light"]
     );
-    let incidents = slowz()["incidents"].as_array().unwrap().clone();
+    let mut incidents = slowz()["incidents"].as_array().unwrap().clone();
+    // On a busy machine, this takes long enough for a lag to be reported too.
+    incidents.retain(|incident| incident["type"] != "lag");
     assert_eq!([&incidents[0]["type"], &incidents[1]["type"]], ["slow_consumer", "stall"]);
     let port = stalled.socket().local_addr().unwrap().port();
     for incident in incidents {
@@ -84,7 +86,8 @@ fn a_route_sheds_only_the_account_that_fills_it() {
         let mut publisher = near.login("ann", "pw");
         publisher.publish("feed", vec![b'x'; 1_000_000]);
         publishers.push(publisher);
-        Some(near.monitor("/slowz")["incidents"][0].clone()).filter(|last| last["type"] == "shed")
+        let incidents = near.monitor("/slowz")["incidents"].take();
+        incidents.as_array()?.iter().find(|incident| incident["type"] == "shed").cloned()
     });
     let shed = shed.expect("the route sheds");
     assert_eq!([&shed["kind"], &shed["name"], &shed["account"]], ["Router", "far", "A"]);
@@ -123,8 +126,8 @@ fn a_cut_cable_is_attributed_to_the_network() {
     assert_eq!(closed["cause"], "network", "{closed}");
 }
 
-/// Publishes half a megabyte at a time, four fifths of it on `heavy`, until the latest incident
-/// has this type.
+/// Publishes half a megabyte at a time, four fifths of it on `heavy`, until there is an incident
+/// of this type.
 #[track_caller]
 fn publish_until(publisher: &mut Client, r#type: &str, slowz: impl Fn() -> Value) -> Value {
     let found = poll(|| {
@@ -133,7 +136,7 @@ fn publish_until(publisher: &mut Client, r#type: &str, slowz: impl Fn() -> Value
             (0..5).for_each(|_| publisher.publish("light", [b'x'; 5_000]));
         }
         publisher.flush();
-        Some(slowz()["incidents"][0].clone()).filter(|incident| incident["type"] == r#type)
+        slowz()["incidents"].as_array()?.iter().find(|found| found["type"] == r#type).cloned()
     });
     found.unwrap_or_else(|| panic!("no {type} in {}", slowz()))
 }

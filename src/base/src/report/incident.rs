@@ -6,6 +6,7 @@
 //! cause after the connection is gone.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use ringmesh_ring::{TcpStats, Time};
 
@@ -17,6 +18,8 @@ pub const INCIDENTS_MAX: usize = 256;
 /// What has happened to a recipient.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IncidentKind {
+    /// The recipient has been late with its output for a while, however little that is.
+    Lag,
     /// The recipient has fallen behind.
     Stall,
     /// The recipient was closed.
@@ -47,6 +50,8 @@ pub struct Incident {
     pub account: String,
     /// The bytes not yet sent.
     pub pending_bytes: usize,
+    /// The age of the oldest output that the peer has not taken.
+    pub lag: Duration,
     /// The subjects with the most pending bytes, the largest first.
     pub subjects: Vec<PendingSubject>,
     /// The state of the socket.
@@ -62,4 +67,12 @@ pub struct PendingSubject {
     pub subject: String,
     /// The estimated number of pending bytes.
     pub bytes: usize,
+}
+
+impl PendingSubject {
+    /// Whether both are the same subject of the same account.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.subject == other.subject && self.account == other.account
+    }
 }

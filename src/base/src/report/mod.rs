@@ -27,6 +27,7 @@ mod link;
 mod metrics;
 mod route;
 mod service;
+mod timing;
 mod trace;
 
 pub use gateway::{AccountInterest, GatewayReport};
@@ -42,7 +43,8 @@ pub use metrics::{
     StreamFaults, StreamMetrics,
 };
 pub use route::{RouteReport, TransportCost, WireCounts};
-pub use service::{SERVICES_MAX, ServiceReport};
+pub use service::{MemberReport, SERVICES_MAX, ServiceReport};
+pub use timing::{HighestLags, Timing, WorkerReport, WorkerRequest};
 pub use trace::{MessageTrace, Peer, Step};
 
 /// Selects the optional parts of a [`ShardReport`]. Counters, gauges and sublist statistics are
@@ -65,8 +67,12 @@ pub struct ReportRequest {
     pub route_subscriptions: Option<Slots>,
     /// The latency histograms (4 KiB each).
     pub latency: bool,
-    /// Statistics of the services (queue groups that answer requests) in these slots, 4 KiB each.
+    /// Statistics of the services (queue groups that answer requests) in these slots, 8 KiB each.
     pub services: Option<Slots>,
+    /// Statistics of the members of services in these slots.
+    pub members: Option<Slots>,
+    /// The senders of some pull requests.
+    pub workers: Option<WorkerRequest>,
     /// The latest stalls (publishers paused by backpressure) and slow consumers.
     pub incidents: bool,
     /// Per-account statistics.
@@ -84,7 +90,8 @@ impl ReportRequest {
     #[must_use]
     pub fn is_continuation(&self) -> bool {
         let tables = [self.connections, self.closed, self.subscriptions, self.route_subscriptions];
-        tables.into_iter().flatten().any(|slots| slots.from > 0)
+        let searches = [self.members, self.workers.as_ref().map(|request| request.slots)];
+        tables.into_iter().chain(searches).flatten().any(|slots| slots.from > 0)
             || self.jetstream.as_ref().is_some_and(|request| request.page.is_some())
     }
 }
@@ -121,6 +128,8 @@ pub struct ShardReport {
     pub subscriptions_routed: u64,
     /// Bytes queued for all of the shard's connections.
     pub pending_bytes: u64,
+    /// The highest lags of the shard's connections, as of their last regular measurement.
+    pub lags: HighestLags,
     /// The use of the memory that the shard has registered with io_uring as a fixed buffer.
     pub registered_pool: PoolUsage,
     /// Publishers currently paused by backpressure.
@@ -150,10 +159,18 @@ pub struct ShardReport {
     pub route_subscriptions: Vec<SubscriptionReport>,
     /// Latencies by stage, if requested.
     pub latency: Vec<(Stage, Hist)>,
+    /// The part of `latency` that is from the [last minute](crate::recent).
+    pub latency_last_minute: Vec<(Stage, Hist)>,
     /// How many services have statistics; where [`ReportRequest::services`] ends.
     pub service_slots: u32,
     /// The reports that [`ReportRequest::services`] selected.
     pub services: Vec<ServiceReport>,
+    /// Where [`ReportRequest::members`] ends.
+    pub member_slots: u32,
+    /// The reports that [`ReportRequest::members`] selected.
+    pub members: Vec<MemberReport>,
+    /// The connections that [`ReportRequest::workers`] has found.
+    pub workers: Vec<WorkerReport>,
     /// The latest stalls and slow consumers, oldest first, if requested.
     pub incidents: Vec<Arc<Incident>>,
     /// Accounts that have or had clients, ordered by id, if requested.
@@ -488,6 +505,8 @@ pub struct ConnectionReport {
     pub stalls: u64,
     /// How long the connection has waited for its rate limit.
     pub throttled: Duration,
+    /// The connection's shard, lag and cost.
+    pub timing: Timing,
     /// The number of the connection's subscriptions.
     pub subscriptions: u32,
     /// How a leaf node's connection is compressed now.

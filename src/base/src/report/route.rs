@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use ringmesh_ring::Time;
 
+use super::Timing;
+
 /// One route that has completed its handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteReport {
@@ -35,6 +37,8 @@ pub struct RouteReport {
     pub suspected_since: Option<Time>,
     /// Bytes queued for the route.
     pub pending_bytes: u64,
+    /// The route's shard, lag and cost.
+    pub timing: Timing,
     /// Messages that came in.
     pub in_msgs: u64,
     /// Messages that were queued for the route.

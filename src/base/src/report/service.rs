@@ -4,6 +4,7 @@
 //! latency and errors without any help from the clients.
 
 use crate::hist::Hist;
+use crate::recent::Percentiles;
 
 /// The most services for which a shard keeps statistics, and the most that a server reports.
 pub const SERVICES_MAX: usize = 1000;
@@ -19,6 +20,8 @@ pub struct ServiceReport {
     pub queue: String,
     /// The time from each request to its first response, including errors and late responses.
     pub latency: Hist,
+    /// The part of `latency` that is from the [last minute](crate::recent).
+    pub last_minute: Hist,
     /// Responses with a 5xx `Nats-Service-Error-Code`.
     pub errors: u64,
     /// Requests without a response after 20 times the typical latency, within 1 to 60 s.
@@ -29,7 +32,27 @@ impl ServiceReport {
     /// Adds what another shard reports of the same service.
     pub fn merge(&mut self, other: &Self) {
         self.latency.merge(&other.latency);
+        self.last_minute.merge(&other.last_minute);
         self.errors += other.errors;
         self.unanswered += other.unanswered;
     }
+}
+
+/// The requests that one member of a queue group has received.
+#[derive(Clone, Debug, Default)]
+pub struct MemberReport {
+    /// The `account`, `subject` and `queue` of its [`ServiceReport`].
+    pub service: (String, String, String),
+    /// The id of the member's connection.
+    pub cid: u64,
+    /// `name` of the client's CONNECT.
+    pub name: String,
+    /// Responses, including errors.
+    pub responses: u64,
+    /// As in [`ServiceReport`].
+    pub errors: u64,
+    /// As in [`ServiceReport`].
+    pub unanswered: u64,
+    /// The latencies of the [last minute](crate::recent).
+    pub last_minute: Percentiles,
 }

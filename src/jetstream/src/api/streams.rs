@@ -274,6 +274,9 @@ impl Streams {
             "cluster": stream.view.cluster,
             "state": info.state,
         });
+        if let Some(latency) = stream.log.commits.latency.percentiles(self.core.now) {
+            detail["commit_latency"] = json!(latency);
+        }
         if let Some(mirror) = info.mirror {
             detail["mirror"] = json!(mirror);
         }
@@ -291,7 +294,9 @@ impl Streams {
                     .view
                     .cluster_info(&self.core)
                     .map(|cluster| consumer.cluster_info(cluster));
-                json!(info)
+                let mut info = json!(info);
+                consumer.add_delays(self.core.now, &mut info);
+                info
             };
             let is_selected = |consumer: &&Consumer| {
                 request.consumer.is_empty() || *consumer.name == *request.consumer

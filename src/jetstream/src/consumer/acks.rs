@@ -232,6 +232,7 @@ impl Consumer {
         let (mut acked, at) = (Acked::default(), core.date());
         match kind {
             AckKind::Ack | AckKind::Next(_) => {
+                self.time_ack(core.now, seq);
                 self.sample(core, bus, parent, ack);
                 acked = self.acknowledge(core, seq, at);
             }

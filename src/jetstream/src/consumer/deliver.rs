@@ -449,6 +449,9 @@ impl Consumer {
             _ => Change::Delivered { seq, deliveries, at },
         };
         self.state.apply(change, core.clocks());
+        if let Some(pull_index) = pull_index {
+            self.state.set_pull(seq, self.pulls.waiting[pull_index].pull_id);
+        }
         self.state.cursor.num_pending = left;
         // Later deliveries stay behind this delivery, so they need not wait themselves for the
         // removal of a skipped message to commit.

@@ -25,6 +25,7 @@ pub(super) mod closing;
 pub(super) mod config;
 mod cursor;
 pub(super) mod dead_letter;
+mod delays;
 pub(super) mod deliver;
 mod disconnect;
 pub(super) mod failover;
@@ -51,6 +52,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::recent::RecentLatencies;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Meta, Scan};
 use serde::{Deserialize, Serialize};
@@ -132,6 +134,8 @@ pub(crate) struct Consumer {
     /// The advisory for the end of its pause has not been sent yet.
     pub(crate) was_paused: bool,
     pub(crate) pace: Pace,
+    /// The times from delivery to acknowledgement in the last minute.
+    ack_latency: RecentLatencies,
     /// Charges the memory of its configuration to the account.
     pub(crate) permit: Permit,
     /// The number of the last search of the consumer table that found this consumer. It lets a
@@ -212,6 +216,7 @@ impl Consumer {
             active_at: core.now,
             was_paused: false,
             pace: Pace::default(),
+            ack_latency: RecentLatencies::default(),
             permit,
             last_search: 0,
             config: Box::new(config),

@@ -84,6 +84,8 @@ impl PullRequest {
 #[derive(Debug)]
 pub(crate) struct Pull {
     pub(crate) reply: Box<[u8]>,
+    /// Identifies the request in monitoring.
+    pub(crate) pull_id: u32,
     /// Messages remaining in the batch.
     pub(crate) left: u64,
     /// The request had no batch size, which means one message.
@@ -118,6 +120,7 @@ impl Pull {
         let expires = nanos(request.expires);
         Self {
             reply: reply.into(),
+            pull_id: ringmesh_routing::outbound::pull_id(reply),
             left: nanos(request.batch).max(1),
             has_default_batch: request.batch <= 0,
             sent: 0,

@@ -226,6 +226,7 @@ fn add_details(
             follower_detail(assignment, request, ctx)
         };
         let Some(mut detail) = detail else { return };
+        detail["shard"] = ctx.address().shard.into();
         let consumers = detail.get("consumer_detail").and_then(Value::as_array).map_or(0, Vec::len);
         ctx.streams
             .core

@@ -21,6 +21,7 @@
 
 use std::collections::VecDeque;
 
+use ringmesh_base::recent::RecentLatencies;
 use ringmesh_ring::Time;
 use ringmesh_storage::{ChangeId, ErasureMark, Health};
 
@@ -81,6 +82,8 @@ pub(crate) struct Commits {
     pub(crate) is_full: bool,
     /// The last change id and the time of each turn that has uncommitted changes.
     timed: VecDeque<(ChangeId, Time)>,
+    /// How long the commits of the last minute have taken.
+    pub(crate) latency: RecentLatencies,
     pub(crate) held_bytes: Permit,
     pub(crate) uncommitted_bytes: Permit,
 }
@@ -105,6 +108,7 @@ impl Commits {
             has_erased: false,
             is_full: false,
             timed: VecDeque::new(),
+            latency: RecentLatencies::default(),
             held_bytes: account.sibling(Resource::HeldReplyBytes),
             uncommitted_bytes: account.sibling(Resource::UncommittedBytes),
         }
@@ -309,6 +313,7 @@ impl MessageLog {
         {
             let latency = core.now - *since;
             core.commit_latency.record_nanos(nanos(latency));
+            self.commits.latency.record(core.now, latency);
             if latency <= CONFIRMATION_TIME_MAX {
                 self.commits.confirmed_at = Some(core.now);
             }

@@ -9,6 +9,7 @@ mod services;
 mod text;
 
 use std::fmt::Display;
+use std::time::Duration;
 
 use ringmesh_ring::{Clocks, PoolState, Time};
 use serde::Serialize;
@@ -17,7 +18,7 @@ use serde_json::Value;
 pub(super) use self::jetstream::collect;
 use self::text::{Kind, Labels, MetricName, Text};
 use ringmesh_base::report::{
-    LinkHealth, LinkProtocol, RouteReport, ServiceReport, ShardReport, Stage,
+    HighestLags, LinkHealth, LinkProtocol, RouteReport, ServiceReport, ShardReport, Stage,
 };
 use ringmesh_base::stats::Counters;
 
@@ -66,6 +67,7 @@ impl Scrape<'_> {
         self.routez(&mut text);
         self.mesh(&mut text);
         self.links(&mut text);
+        self.lags(&mut text);
         self.accstatz(&mut text);
         self.healthz(&mut text);
         self.jetstream.write(&mut text, self.server_id, self.server_name);
@@ -216,6 +218,20 @@ impl Scrape<'_> {
                 family.sample(&self.labels(&[("kind", kind), ("state", health.as_str())]), links);
             }
         }
+    }
+
+    fn lags(&self, text: &mut Text) {
+        let name = MetricName::new("ringmesh_lag_seconds");
+        let mut family = text.gauge(name, "The highest lag of a connection, by kind.");
+        let mut write = |kind: &str, of: fn(&HighestLags) -> Duration| {
+            let highest = self.reports.iter().map(|report| of(&report.lags)).max();
+            family
+                .sample(&Labels::new(&[("kind", kind)]), highest.unwrap_or_default().as_secs_f64());
+        };
+        write("client", |lags| lags.client);
+        write("route", |lags| lags.route);
+        write("gateway", |lags| lags.gateway);
+        write("leaf", |lags| lags.leaf);
     }
 
     /// Writes the state of the routes to each other server.
@@ -377,7 +393,10 @@ const ACCOUNT_ROWS: [(&str, AccountGauge); 9] = [
 ];
 
 /// Ringmesh-specific route metrics.
-const OWN_ROUTE_ROWS: [(&str, &str, RouteGauge); 3] = [
+const OWN_ROUTE_ROWS: [(&str, &str, RouteGauge); 4] = [
+    ("ringmesh_route_lag_seconds", "Age of the oldest output that is not taken.", |route, _| {
+        route.timing.lag.as_secs_f64()
+    }),
     ("ringmesh_route_rtt_seconds", "Last measured route RTT.", |route, _| route.rtt.as_secs_f64()),
     ("ringmesh_route_pending_bytes", "Bytes queued for a route.", |route, _| {
         float(route.pending_bytes)

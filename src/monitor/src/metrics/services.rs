@@ -5,9 +5,9 @@ use ringmesh_base::report::ServiceReport;
 use super::text::{Kind, Labels, MetricName, Text};
 
 /// The bucket bounds in microseconds. Services take longer than the stages of the broker.
-const BOUNDS_MICROS: [u64; 18] = [
+const BOUNDS_MICROS: [u64; 19] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
-    1_000_000, 2_500_000, 5_000_000, 10_000_000, 25_000_000, 50_000_000,
+    1_000_000, 2_500_000, 5_000_000, 10_000_000, 25_000_000, 50_000_000, 60_000_000,
 ];
 
 /// A counter's name and help text, and where its value is.

@@ -69,6 +69,9 @@ const ACCOUNT_DETAIL_KEYS: &[&str] = &[
     "sublist_stats",
 ];
 
+const EXTENSIONS: &[&str] =
+    &["ringmesh", "mesh", "missing_links", "lag_us", "shard", "busy_us", "busy_last_minute_us"];
+
 /// The distinct keys at nesting level `depth`, without Ringmesh's extensions.
 fn keys(body: &str, depth: usize) -> Vec<&str> {
     let indent = "  ".repeat(depth);
@@ -76,7 +79,7 @@ fn keys(body: &str, depth: usize) -> Vec<&str> {
     for line in body.lines() {
         let key = line.strip_prefix(indent.as_str()).and_then(|text| text.strip_prefix('"'));
         let Some((key, _)) = key.and_then(|text| text.split_once("\":")) else { continue };
-        if !keys.contains(&key) && !["ringmesh", "mesh", "missing_links"].contains(&key) {
+        if !keys.contains(&key) && !EXTENSIONS.contains(&key) {
             keys.push(key);
         }
     }
@@ -98,6 +101,7 @@ fn route(rid: u64, remote: &str, pool_index: Option<u16>, account: Option<&str>)
         silence: Duration::ZERO,
         suspected_since: None,
         pending_bytes: 7,
+        timing: ringmesh_base::report::Timing::default(),
         in_msgs: 1,
         out_msgs: 2,
         in_bytes: 3,

@@ -175,6 +175,7 @@ fn connection(cid: u64) -> ConnectionReport {
         out_bytes: 0,
         stalls: 0,
         throttled: Duration::ZERO,
+        timing: ringmesh_base::report::Timing::default(),
         subscriptions: 0,
         compression: "off",
         name: "n<1>".into(),
@@ -440,7 +441,7 @@ fn responses_match_nats_server() {
 }
 
 /// Replaces the values in indented JSON with their types. Drops Ringmesh's extensions, the optional
-/// `rtt`, and the feature flags, of which each server lists its own.
+/// `rtt`, the feature flags, of which each server lists its own, and the commas between fields.
 fn shape(json: &str) -> Vec<String> {
     let kind = |value: &str| match value.as_bytes()[0] {
         b'"' => "string".to_owned(),
@@ -451,17 +452,16 @@ fn shape(json: &str) -> Vec<String> {
     let line = |line: &str| {
         let text = line.trim_start();
         let indent = &line[..line.len() - text.len()];
-        let comma = if text.ends_with(',') { "," } else { "" };
         match text.trim_end_matches(',').split_once("\": ") {
-            Some((key, value)) => format!("{indent}{key}: {}{comma}", kind(value)),
-            None if text.starts_with('"') => format!("{indent}string{comma}"),
-            None => line.to_owned(),
+            Some((key, value)) => format!("{indent}{key}: {}", kind(value)),
+            None if text.starts_with('"') => format!("{indent}string"),
+            None => line.trim_end_matches(',').to_owned(),
         }
     };
     let ours_or_optional = |line: &&str| {
-        !["ringmesh", "io", "io_reason", "rtt"]
+        ["ringmesh", "io", "io_reason", "rtt", "lag_us", "shard", "busy_us", "busy_last_minute_us"]
             .iter()
-            .any(|own| line.contains(&format!("\"{own}\":")))
+            .all(|own| !line.contains(&format!("\"{own}\":")))
     };
     let mut lines: Vec<_> = json.lines().collect();
     // The name of each field to drop, and a character of its last line.

@@ -43,7 +43,7 @@ use std::time::Duration;
 
 use foldhash::quality::FixedState;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
-use ringmesh_base::report::ServiceReport;
+use ringmesh_base::report::{MemberReport, ServiceReport};
 use ringmesh_ring::Time;
 use slab::Slab;
 
@@ -52,7 +52,7 @@ pub use policy::Policy;
 use policy::{Health, Rank};
 use requests::{Record, RequestStatus, Requests};
 pub(crate) use services::ServiceKey;
-use services::Services;
+use services::{Responses, Services};
 
 /// How often the requests of an account are checked for their age.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -122,12 +122,15 @@ struct Slots {
 
 /// A member that has been drawn for a request.
 struct Tracked {
+    key: MemberKey,
     load: Load,
     /// The slot of the member's queue group in `Services`.
     service: usize,
     /// Whether the member is a client of this shard, rather than another shard or server. Only such
     /// a member's responses count in the group's statistics.
     is_measured: bool,
+    /// The member's own statistics, if it is measured.
+    responses: Responses,
     /// The number of remembered requests (`Record`s) that were given to the member.
     records: u32,
     /// The subscription has ended, and only records keep this state alive.
@@ -336,7 +339,8 @@ impl Balancer {
                 services.health_mut(member.service).measure(latency, record.may_have_queued);
             }
             if member.is_measured {
-                services.count_response(member.service, latency, outcome == Outcome::Failed);
+                member.responses.record(now, latency, outcome == Outcome::Failed);
+                services.count_response(member.service, now, latency, outcome == Outcome::Failed);
             }
             services.suspension_mut(member.service).end();
             release(members, services, &record);
@@ -391,6 +395,7 @@ impl Balancer {
                 record.state = RequestStatus::Overdue;
                 member.load.settle();
                 if member.is_measured {
+                    member.responses.unanswered += 1;
                     services.count_unanswered(member.service);
                 }
             }
@@ -421,9 +426,41 @@ impl Balancer {
     pub fn report(
         &self,
         slots: Range<usize>,
+        now: Time,
         account_name: impl Fn(AccountId) -> String,
     ) -> Vec<ServiceReport> {
-        self.services.report(slots, account_name)
+        self.services.report(slots, now, account_name)
+    }
+
+    /// The end of the slots that [`member_report`](Self::member_report) accepts.
+    #[must_use]
+    pub fn member_slots(&self) -> usize {
+        self.members.capacity()
+    }
+
+    /// The subscription and the statistics of the member in a slot, if it is a client of this shard.
+    /// The caller adds the id and the name of its connection.
+    #[must_use]
+    pub fn member_report(
+        &self,
+        slot: usize,
+        now: Time,
+        account_name: impl Fn(AccountId) -> String,
+    ) -> Option<(SubscriptionId, MemberReport)> {
+        let member =
+            self.members.get(slot).filter(|member| member.is_measured && !member.has_left)?;
+        let MemberKey::Subscription(id) = member.key else { return None };
+        let (account, filter, queue) = self.services.labels(member.service)?;
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        let report = MemberReport {
+            service: (account_name(account), text(filter), text(queue)),
+            responses: member.responses.count,
+            errors: member.responses.errors,
+            unanswered: member.responses.unanswered,
+            last_minute: member.responses.recent.percentiles(now).unwrap_or_default(),
+            ..MemberReport::default()
+        };
+        Some((id, report))
     }
 
     #[inline]
@@ -439,6 +476,8 @@ impl Balancer {
     #[cold]
     fn add(&mut self, id: MemberKey, key: &ServiceKey<'_>, now: Time) -> usize {
         let slot = self.members.insert(Tracked {
+            key: id,
+            responses: Responses::default(),
             load: Load::default(),
             service: self.services.acquire(key, &self.hasher, now),
             is_measured: key.is_measured,

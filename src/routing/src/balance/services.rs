@@ -18,6 +18,7 @@ use std::time::Duration;
 use foldhash::quality::FixedState;
 use ringmesh_base::hist::Hist;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::recent::RecentLatencies;
 use ringmesh_base::report::{SERVICES_MAX, ServiceReport};
 use ringmesh_base::slot_index::{SlotIndex, hash_of};
 use ringmesh_ring::Time;
@@ -63,10 +64,27 @@ struct Statistics {
     filter: Box<[u8]>,
     queue: Box<[u8]>,
     latency: Hist,
-    errors: u64,
-    unanswered: u64,
+    responses: Responses,
     /// The group had no members at the last check.
     was_empty: bool,
+}
+
+/// What a service, or one of its members, has done with its requests.
+#[derive(Default)]
+pub(super) struct Responses {
+    pub(super) count: u64,
+    pub(super) errors: u64,
+    pub(super) unanswered: u64,
+    pub(super) recent: RecentLatencies,
+}
+
+impl Responses {
+    #[inline]
+    pub(super) fn record(&mut self, now: Time, latency: Duration, is_error: bool) {
+        self.count += 1;
+        self.errors += u64::from(is_error);
+        self.recent.record(now, latency);
+    }
 }
 
 #[derive(Default)]
@@ -226,17 +244,30 @@ impl Services {
     }
 
     #[inline]
-    pub(super) fn count_response(&mut self, slot: usize, latency: Duration, is_error: bool) {
+    pub(super) fn count_response(
+        &mut self,
+        slot: usize,
+        now: Time,
+        latency: Duration,
+        is_error: bool,
+    ) {
         if let Some(statistics) = &mut self.services[slot].statistics {
             statistics.latency.record_nanos(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
-            statistics.errors += u64::from(is_error);
+            statistics.responses.record(now, latency, is_error);
         }
     }
 
     pub(super) fn count_unanswered(&mut self, slot: usize) {
         if let Some(statistics) = &mut self.services[slot].statistics {
-            statistics.unanswered += 1;
+            statistics.responses.unanswered += 1;
         }
+    }
+
+    /// The account, filter and queue name of a service that has statistics.
+    pub(super) fn labels(&self, slot: usize) -> Option<(AccountId, &[u8], &[u8])> {
+        let service = &self.services[slot];
+        let statistics = service.statistics.as_ref()?;
+        Some((service.account, &statistics.filter, &statistics.queue))
     }
 
     pub(super) const fn measured_len(&self) -> usize {
@@ -246,6 +277,7 @@ impl Services {
     pub(super) fn report(
         &self,
         slots: Range<usize>,
+        now: Time,
         account_name: impl Fn(AccountId) -> String,
     ) -> Vec<ServiceReport> {
         let report = |slot: &Option<usize>| {
@@ -256,8 +288,9 @@ impl Services {
                 subject: String::from_utf8_lossy(&statistics.filter).into_owned(),
                 queue: String::from_utf8_lossy(&statistics.queue).into_owned(),
                 latency: statistics.latency.clone(),
-                errors: statistics.errors,
-                unanswered: statistics.unanswered,
+                last_minute: statistics.responses.recent.hist(now),
+                errors: statistics.responses.errors,
+                unanswered: statistics.responses.unanswered,
             })
         };
         self.measured.iter().take(slots.end).skip(slots.start).filter_map(report).collect()

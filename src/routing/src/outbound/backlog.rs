@@ -18,6 +18,8 @@ use crate::router::Adapter;
 
 /// The number of samples per connection.
 const SAMPLES: usize = 512;
+/// The number of samples of a single send.
+const SEND_SAMPLES: usize = 8;
 /// The messages parsed per sample.
 const MESSAGES_PER_SAMPLE: usize = 8;
 /// The messages parsed in search of a shared payload's control line.
@@ -37,6 +39,17 @@ pub struct Destination<'a> {
 /// Excludes the batch that is being sent.
 #[must_use]
 pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {
+    subjects(link, SAMPLES, false)
+}
+
+/// A rough version of [`heaviest_subjects`] that costs less than a send. `is_whole` says that no
+/// part of the first queued message has been sent.
+#[must_use]
+pub fn next_subjects(link: &Link, is_whole: bool) -> Vec<(Destination<'_>, usize)> {
+    subjects(link, SEND_SAMPLES, is_whole)
+}
+
+fn subjects(link: &Link, samples: usize, is_whole: bool) -> Vec<(Destination<'_>, usize)> {
     let framing = match &link.kind {
         LinkKind::Adapted(adapter) => Framing::Adapted(&**adapter),
         LinkKind::Leaf(_) => Framing::Lines { has_origin: false, has_account: false },
@@ -47,8 +60,8 @@ pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {
             Framing::Lines { has_origin: true, has_account: link.kind.names_accounts() }
         }
     };
-    let interval = link.pending_bytes().div_ceil(SAMPLES).max(1);
-    let mut sampler = Sampler { framing, interval, offset: 0, bytes: BTreeMap::new() };
+    let interval = link.pending_bytes().div_ceil(samples).max(1);
+    let mut sampler = Sampler { framing, is_whole, interval, offset: 0, bytes: BTreeMap::new() };
     match &link.account_queues {
         Some(queues) => queues.iter().for_each(|queue| sampler.sample(queue)),
         None => sampler.sample(&link.queue),
@@ -60,6 +73,8 @@ pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {
 
 struct Sampler<'a> {
     framing: Framing<'a>,
+    /// Whether the queues are known to start with a control line.
+    is_whole: bool,
     /// The bytes between two samples.
     interval: usize,
     /// The bytes since the last sample.
@@ -77,9 +92,9 @@ impl<'a> Sampler<'a> {
             match (previous.replace((bytes, is_shared)), is_shared) {
                 _ if samples == 0 => {}
                 // A shared segment at the front may be a payload whose control line has been sent.
-                (None, true) => {}
+                (None, true) if !self.is_whole => {}
                 (Some((before, false)), true) => self.sample_shared(before, bytes, samples),
-                (_, false) | (Some((_, true)), true) => self.sample_messages(bytes, samples),
+                (_, false) | (None | Some((_, true)), true) => self.sample_messages(bytes, samples),
             }
         }
     }

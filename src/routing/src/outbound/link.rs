@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use ringmesh_auth::permissions::{Guard, Rule};
 use ringmesh_base::ids::{AccountId, ConnSlot, known};
+use ringmesh_base::recent::TimeSpent;
 use ringmesh_base::report::LinkHealth;
 use ringmesh_proto::resume::SessionLine;
 use ringmesh_ring::{
@@ -33,6 +34,7 @@ use ringmesh_ring::{
 use ringmesh_transport::Transport;
 
 use super::account_queues::AccountQueues;
+use super::age::OutputAge;
 use super::kind::LinkKind;
 use super::lag::Lag;
 use super::pool::Pool;
@@ -273,6 +275,10 @@ pub struct Link {
     pub active_at: Time,
     /// The earliest time at which another stall is recorded for `/slowz`.
     pub next_stall_at: Time,
+    /// When the output that the peer may not have taken yet was queued.
+    pub age: OutputAge,
+    /// The time that the shard has spent for this connection.
+    pub busy: TimeSpent,
     /// Messages queued so far.
     pub out_msgs: u64,
     /// Header and payload bytes queued so far.
@@ -335,6 +341,8 @@ impl Link {
             arrived_at: now,
             active_at: Time::ZERO,
             next_stall_at: Time::ZERO,
+            age: OutputAge::default(),
+            busy: TimeSpent::default(),
             out_msgs: 0,
             out_bytes: 0,
             headers: false,

@@ -7,6 +7,7 @@
 //! copies of large payloads. Start reading at `link`.
 
 mod account_queues;
+mod age;
 mod backlog;
 mod kind;
 mod lag;
@@ -19,7 +20,8 @@ mod unacked;
 mod zero_copy;
 
 pub use account_queues::AccountQueues;
-pub use backlog::{Destination, Frame, heaviest_subjects};
+pub use age::{LagWatch, OutputAge};
+pub use backlog::{Destination, Frame, heaviest_subjects, next_subjects};
 pub use kind::{HubPing, LeafLink, LinkKind, RouteLink};
 pub use lag::Lag;
 pub use link::{
@@ -33,5 +35,5 @@ pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};
 pub use shedding::Shedding;
 pub(crate) use shedding::{Cargo, Traffic};
-pub use unacked::{ACK_GONE, HELD_BY_PULL, HELD_BY_PUSH, HOLDER_HEADER, Unacked};
+pub use unacked::{ACK_GONE, HELD_BY_PULL, HELD_BY_PUSH, HOLDER_HEADER, Unacked, pull_id};
 pub use zero_copy::ZeroCopySends;

@@ -15,7 +15,7 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use foldhash::fast::FixedState;
-use ringmesh_base::subject::{Name, Subject};
+use ringmesh_base::subject::{Name, Subject, without_gateway_prefix};
 use ringmesh_proto::headers;
 
 use super::Link;
@@ -90,6 +90,11 @@ impl Unacked {
         self.inboxes.push_back(hash);
     }
 
+    /// The [ids](pull_id) of the connection's latest pull requests.
+    pub fn pull_ids(&self) -> impl Iterator<Item = u32> {
+        self.inboxes.iter().copied().map(id_of)
+    }
+
     fn has_pulled(&self, inbox: &[u8]) -> bool {
         let hash = hash_of(inbox);
         self.inboxes.iter().rev().any(|known| *known == hash)
@@ -136,6 +141,17 @@ fn holder_of(block: &[u8]) -> Option<&[u8]> {
     let values = headers::lines(block)
         .filter_map(|line| line.strip_prefix(HOLDER_HEADER.as_bytes())?.strip_prefix(b":"));
     values.last().map(<[u8]>::trim_ascii)
+}
+
+/// Identifies a pull request by its reply subject, in the same way on every server. Monitoring uses
+/// it to find the worker that holds a job.
+#[must_use]
+pub fn pull_id(reply: &[u8]) -> u32 {
+    id_of(hash_of(without_gateway_prefix(reply).unwrap_or(reply)))
+}
+
+const fn id_of(hash: u64) -> u32 {
+    (hash >> u32::BITS) as u32
 }
 
 /// The hash needs no seed. A collision would make a client the holder of a delivery, which the

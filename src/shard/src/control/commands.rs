@@ -20,7 +20,7 @@ use crate::handshake::dial::Target;
 use crate::resume::Destination;
 
 impl Engine {
-    pub(crate) fn on_command(&mut self, command: ShardCommand) {
+    pub(crate) fn on_command(&mut self, command: ShardCommand, sample: crate::SampleSocket<'_>) {
         match command {
             // The result of a bcrypt password check. With a token, it is for a connection that is
             // logging in. Without a token, it is for the check of existing logins after a reload.
@@ -52,7 +52,9 @@ impl Engine {
             ShardCommand::PeerChecked { token, is_cleared } => {
                 self.reader().on_peer_checked(token, is_cleared);
             }
-            ShardCommand::Report { request, respond } => respond(self.monitor().report(&request)),
+            ShardCommand::Report { request, respond } => {
+                respond(self.monitor().report(&request, sample))
+            }
             ShardCommand::BusyTime(respond) => respond(self.telemetry.busy),
             ShardCommand::Barrier(guard) => {
                 // An earlier command may have closed MQTT clients. At the end of this turn, their

@@ -206,11 +206,13 @@ impl Closer<'_> {
             return;
         }
         let end = ReportedEnd { at: self.cx.now, reason: reason.as_str() };
-        let closed = ConnectionReport {
+        let mut closed = ConnectionReport {
             end: Some(end),
             pending_bytes: 0,
             ..Reporter::new(self.cx, self.conns, self.routing).connection(client, link)
         };
+        closed.timing.lag = Duration::ZERO;
+        closed.timing.busy_last_minute = Duration::ZERO;
         let max_closed = self.cx.options.max_closed.div_ceil(self.cx.mail.shards());
         self.telemetry.closed.push(closed, max_closed);
     }

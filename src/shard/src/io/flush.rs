@@ -19,7 +19,7 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::{Batch, Errno, Op, SendMode, Socket, TcpStats, Time, Token, ZeroCopy};
-use ringmesh_routing::outbound::{Closing, Link, SendState};
+use ringmesh_routing::outbound::{Closing, LagWatch, Link, SendState};
 use ringmesh_transport::Transport;
 
 use crate::drivers::Writer;
@@ -172,6 +172,7 @@ impl Writer<'_> {
         }
         self.conns.sends.count_pending(link);
         update_lag(link, &self.cx.options, self.cx.now);
+        let is_all_new = self.telemetry.lags.on_output(token, link, self.cx.now);
         let incidents = &mut self.telemetry.incidents;
         let sessions = &self.conns.sessions;
         let accounts = &*self.cx.options.accounts;
@@ -202,6 +203,9 @@ impl Writer<'_> {
         }
         // Whether the next send is the rest of a batch that the socket took only in part.
         let is_rest = link.queue.has_partial_batch();
+        if link.age.watch == LagWatch::Lagging && !is_rest {
+            self.telemetry.lags.sample_subjects(slot, link, is_all_new);
+        }
         link.refill(pool, clock);
         if let Some(error) = link.wire.transport().and_then(Transport::seal_error).cloned() {
             resume::log(self.cx, self.conns, slot, format_args!("Cannot encrypt output: {error}"));
@@ -217,6 +221,7 @@ impl Writer<'_> {
             }
             return;
         };
+        link.age.on_sealed(self.cx.now, link.pending_bytes(), batch.remaining());
         let mode = if !is_memory_scarce && suits_zero_copy(link, &batch, &self.cx.options) {
             link.queue.freeze(pool, &mut batch);
             self.conns.sends.count_pending(link);
@@ -235,6 +240,7 @@ impl Writer<'_> {
         self.conns.sends.count += 1;
         self.conns.sends.bytes += batch.remaining();
         self.flow.budget.record(send_work(batch.remaining()));
+        self.telemetry.busy_times.on_send(link, self.cx.now, send_work(batch.remaining()));
         // Collect the completion promptly if the link has more to send or is closing.
         self.conns.sends.has_follow_up |= link.has_work() || link.closing != Closing::No;
         self.conns.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
@@ -267,6 +273,7 @@ impl Writer<'_> {
             link.progress_at = now;
         }
         link.queue.complete(pool, batch, bytes);
+        link.age.on_sent(bytes);
         if link.lag.is_behind() {
             update_lag(link, &self.cx.options, now);
         }

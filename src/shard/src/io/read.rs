@@ -144,7 +144,7 @@ impl Reader<'_> {
         }
         self.begin_publisher();
         let outcome = self.execute(slot, bytes);
-        self.flow_control().end_publisher(slot);
+        self.end_publisher(slot);
         self.finish_read(slot, outcome);
     }
 
@@ -185,7 +185,7 @@ impl Reader<'_> {
             let token = self.conns.links.token(slot);
             self.flow_control().note_receive(token, len);
         }
-        self.flow_control().end_publisher(slot);
+        self.end_publisher(slot);
         self.finish_read(slot, outcome);
     }
 
@@ -310,7 +310,7 @@ impl Reader<'_> {
         self.begin_publisher();
         let used = self.read_ops(slot, waiting.as_slice());
         self.put_back(slot, waiting, used.unwrap_or(0));
-        self.flow_control().end_publisher(slot);
+        self.end_publisher(slot);
         self.finish_read(slot, used.map(drop));
         self.receive_next(slot);
     }
@@ -320,6 +320,13 @@ impl Reader<'_> {
         self.routing.router.load.clear();
         self.flow.backpressure.begin_publisher();
         self.flow.budget.begin_session();
+        self.telemetry.busy_times.begin_read(self.flow.budget.done());
+    }
+
+    /// Applies back-pressure to the publisher, and charges it for its input.
+    fn end_publisher(&mut self, slot: ConnSlot) {
+        self.flow_control().end_publisher(slot);
+        self.telemetry.busy_times.end_read(self.conns.links.token(slot), self.flow.budget.done());
     }
 
     /// Ends a read: closes the connection on error, or bounds its buffered input.

@@ -6,8 +6,11 @@
 
 use ringmesh_auth::permissions::Rule;
 use ringmesh_base::close::CloseReason;
+use ringmesh_base::hist::Hist;
 use ringmesh_base::ids::{AccountId, ConnSlot};
-use ringmesh_base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
+use ringmesh_base::report::{
+    ReportRequest, ShardReport, Slots, Stage, SublistStats, SubscriptionReport,
+};
 use ringmesh_base::stats::Counters;
 use ringmesh_conn::{ConnectionKind, Disconnect};
 use ringmesh_proto::client::ParseError;
@@ -15,7 +18,9 @@ use ringmesh_proto::diagnostics;
 use ringmesh_routing::sublist::Owner;
 use ringmesh_transport::tls::Tls;
 
+use super::lag;
 use super::report::{Reporter, slots, sublist_stats};
+use crate::SampleSocket;
 use crate::drivers::{Closer, Monitor, Recorder};
 use crate::owners::{Connections, Context};
 
@@ -145,7 +150,12 @@ impl Connections {
 
 impl Monitor<'_> {
     /// This shard's part of the monitoring data that `request` selects.
-    pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
+    pub(crate) fn report(
+        &mut self,
+        request: &ReportRequest,
+        sample: SampleSocket<'_>,
+    ) -> ShardReport {
+        self.measure_lags(request, sample);
         if request.probe_routes {
             self.route().probe_all();
         }
@@ -158,12 +168,21 @@ impl Monitor<'_> {
         // The totals take a pass over all connections, so only the first page has them. The
         // `*_slots` fields below tell the caller how long each table is.
         let totals = if request.is_continuation() { ShardReport::default() } else { self.totals() };
+        let latency = if request.latency { self.latencies() } else { Vec::new() };
         ShardReport {
             shard: self.cx.mail.shard,
+            member_slots: slots(self.routing.router.balancer.member_slots()),
+            members: request.members.as_ref().map_or_else(Vec::new, |query| {
+                pages(query).filter_map(|slot| reporter.member_at(slot)).collect()
+            }),
+            workers: request.workers.as_ref().map_or_else(Vec::new, |query| {
+                let workers_at = |slot| reporter.workers_at(slot, &query.pulls);
+                pages(&query.slots).filter_map(workers_at).flatten().collect()
+            }),
             service_slots: slots(self.routing.router.balancer.report_slots()),
             services: request.services.as_ref().map_or_else(Vec::new, |slots| {
                 let account_name = |account| self.cx.options.accounts.name(account).to_owned();
-                self.routing.router.balancer.report(pages(slots), account_name)
+                self.routing.router.balancer.report(pages(slots), self.cx.now, account_name)
             }),
             connection_slots: slots(self.conns.sessions.slots()),
             connections: request.connections.as_ref().map_or_else(Vec::new, |query| {
@@ -195,11 +214,8 @@ impl Monitor<'_> {
                 .map_or_else(Vec::new, |query| {
                     pages(query).filter_map(|id| self.remote_subscription_at(id)).collect()
                 }),
-            latency: if request.latency {
-                [self.telemetry.latency.report(), self.services.jetstream_host.latencies()].concat()
-            } else {
-                Vec::new()
-            },
+            latency_last_minute: self.telemetry.last_minute.of(&latency),
+            latency,
             incidents: if request.incidents {
                 self.telemetry.incidents.report()
             } else {
@@ -214,6 +230,28 @@ impl Monitor<'_> {
             jetstream,
             jetstream_metrics,
             ..totals
+        }
+    }
+
+    /// The histograms of all stages, since the start.
+    pub(crate) fn latencies(&self) -> Vec<(Stage, Hist)> {
+        [self.telemetry.latency.report(), self.services.jetstream_host.latencies()].concat()
+    }
+
+    /// Measures the lag of the connections that `request` selects.
+    fn measure_lags(&mut self, request: &ReportRequest, sample: SampleSocket<'_>) {
+        let page = request.connections.iter().flat_map(|slots| slots.from..slots.to);
+        let mut selected: Vec<_> = page.map(|slot| ConnSlot::at(slot as usize)).collect();
+        if request.routes {
+            selected.extend(self.peers.routes.registered());
+        }
+        if request.gateways {
+            selected.extend(crate::protocols::gateway::slots(self.cx, self.conns));
+        }
+        for slot in selected {
+            if let Some(link) = self.conns.links.at_mut(slot) {
+                lag::measure(link, self.cx.now, sample);
+            }
         }
     }
 
@@ -267,6 +305,7 @@ impl Monitor<'_> {
                 .iter()
                 .map(|(_, link)| link.pending_bytes() as u64)
                 .sum(),
+            lags: self.telemetry.lags.highest(self.conns),
             registered_pool: self.conns.links.pool.registered.usage(),
             busy: self.telemetry.busy,
             paused_publishers: self.flow.backpressure.paused() as u64,

@@ -1,10 +1,10 @@
-//! The latest stalls, slow consumers and shed messages, for `/slowz`.
+//! The latest lags, stalls, slow consumers and shed messages, for `/slowz`.
 //!
-//! An *incident* is a recipient that has fallen behind (a *stall*), a slow consumer that is being
-//! closed, or a link to a server that sheds messages. The incident is recorded at once, while the
-//! queue still exists, so that we can *scan* the queue for the subjects that fill it. The TCP
-//! statistics of the socket need a system call. The event loop adds them at the end of the turn,
-//! before it submits the operation that shuts the socket down.
+//! An *incident* is a [lag](super::lag) that lasts, a recipient whose queue has grown large (a
+//! *stall*), a slow consumer that is being closed, or a link to a server that sheds messages. The
+//! incident is recorded at once, while the queue still exists, so that we can *scan* the queue for
+//! the subjects that fill it. The TCP statistics of the socket need a system call. The event loop
+//! adds them at the end of the turn, before it submits the operation that shuts the socket down.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,8 +16,9 @@ use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::report::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
 use ringmesh_conn::SessionTable;
 use ringmesh_ring::{Socket, TcpStats, Time};
-use ringmesh_routing::outbound::{Link, heaviest_subjects};
+use ringmesh_routing::outbound::{Destination, Link, OutputAge, heaviest_subjects};
 
+use super::lag::socket_bytes;
 use crate::dispatch;
 
 /// The minimum time between two recorded stalls of one connection.
@@ -34,7 +35,7 @@ const TEXT_BYTES_MAX: usize = 256;
 pub(crate) struct Incidents {
     complete: VecDeque<Arc<Incident>>,
     /// The incidents of this turn, which lack the state of their socket.
-    unsampled: VecDeque<(Socket, Incident)>,
+    unsampled: VecDeque<(Socket, OutputAge, Incident)>,
     /// The scans in the current window, and its end.
     scans: u32,
     window_ends_at: Time,
@@ -55,6 +56,38 @@ impl Incidents {
             recipient.link.next_stall_at = now + STALL_INTERVAL;
             self.record(&recipient, now, IncidentKind::Stall, subjects(recipient.link));
         }
+    }
+
+    /// Records a lag that lasts, or returns false if too many queues were scanned recently.
+    ///
+    /// The part of `backlog_bytes` that has left the queue is divided among the subjects that were
+    /// `sent` last.
+    pub(super) fn on_lag(
+        &mut self,
+        recipient: &Recipient<'_>,
+        now: Time,
+        sent: &[PendingSubject],
+        backlog_bytes: usize,
+    ) -> bool {
+        if !self.take_scan(now) {
+            return false;
+        }
+        let queued = heaviest_subjects(recipient.link);
+        let rest = backlog_bytes.saturating_sub(queued.iter().map(|(_, bytes)| bytes).sum());
+        let queued = queued.into_iter().take(SUBJECTS_MAX);
+        let mut subjects: Vec<_> = queued.map(|(to, bytes)| pending_subject(to, bytes)).collect();
+        let total = sent.iter().map(|subject| subject.bytes).sum::<usize>().max(1);
+        for subject in sent {
+            let bytes = subject.bytes.saturating_mul(rest) / total;
+            match subjects.iter_mut().find(|known| known.is_same(subject)) {
+                Some(known) => known.bytes += bytes,
+                None => subjects.push(PendingSubject { bytes, ..subject.clone() }),
+            }
+        }
+        subjects.sort_by_key(|subject| std::cmp::Reverse(subject.bytes));
+        subjects.truncate(SUBJECTS_MAX);
+        self.record(recipient, now, IncidentKind::Lag, subjects);
+        true
     }
 
     /// Records that a recipient is being closed as a slow consumer.
@@ -87,11 +120,10 @@ impl Incidents {
 
     /// Completes the incidents of this turn.
     pub(crate) fn sample_sockets(&mut self, sample: impl Fn(Socket) -> Option<TcpStats>) {
-        while let Some((socket, incident)) = self.unsampled.pop_front() {
-            push_bounded(
-                &mut self.complete,
-                Arc::new(Incident { tcp: sample(socket), ..incident }),
-            );
+        while let Some((socket, mut age, incident)) = self.unsampled.pop_front() {
+            let tcp = sample(socket);
+            let lag = age.measure(incident.at, socket_bytes(tcp));
+            push_bounded(&mut self.complete, Arc::new(Incident { tcp, lag, ..incident }));
         }
     }
 
@@ -139,11 +171,12 @@ impl Incidents {
             user: text(user.as_bytes()),
             account: account.map_or("", |account| accounts.name(account)).to_owned(),
             pending_bytes: link.pending_bytes(),
+            lag: Duration::ZERO,
             subjects,
             tcp: None,
         };
-        push_bounded(&mut self.unsampled, (link.socket, incident));
-        self.unsampled.back_mut().map(|(_, incident)| incident)
+        push_bounded(&mut self.unsampled, (link.socket, link.age, incident));
+        self.unsampled.back_mut().map(|(_, _, incident)| incident)
     }
 }
 
@@ -156,13 +189,11 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
 
 fn subjects(link: &Link) -> Vec<PendingSubject> {
     let heaviest = heaviest_subjects(link).into_iter().take(SUBJECTS_MAX);
-    heaviest
-        .map(|(to, bytes)| PendingSubject {
-            account: to.account.map(text),
-            subject: text(to.subject),
-            bytes,
-        })
-        .collect()
+    heaviest.map(|(to, bytes)| pending_subject(to, bytes)).collect()
+}
+
+pub(super) fn pending_subject(to: Destination<'_>, bytes: usize) -> PendingSubject {
+    PendingSubject { account: to.account.map(text), subject: text(to.subject), bytes }
 }
 
 fn text(bytes: &[u8]) -> String {

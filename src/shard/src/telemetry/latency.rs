@@ -18,6 +18,7 @@
 use std::time::Duration;
 
 use ringmesh_base::hist::Hist;
+use ringmesh_base::recent::Period;
 use ringmesh_base::report::Stage;
 use ringmesh_ring::Time;
 
@@ -104,6 +105,37 @@ impl Latencies {
     }
 }
 
+/// Copies of the shard's histograms from the beginning of the current and of the previous
+/// [`Period`]. The last minute is the difference, so it costs nothing for each sample.
+#[derive(Default)]
+pub(crate) struct LastMinute {
+    copies: [Vec<(Stage, Hist)>; 2],
+    period: Period,
+}
+
+impl LastMinute {
+    /// Whether a turn that begins at `now` must first call [`advance`](Self::advance).
+    #[inline]
+    pub(crate) fn is_due(&self, now: Time) -> bool {
+        Period::of(now) != self.period
+    }
+
+    #[cold]
+    pub(crate) fn advance(&mut self, now: Time, totals: Vec<(Stage, Hist)>) {
+        let from = std::mem::replace(&mut self.period, Period::of(now));
+        self.copies = from.shift(self.period, std::mem::take(&mut self.copies), totals);
+    }
+
+    /// The part of the `totals` that is from the last minute.
+    pub(crate) fn of(&self, totals: &[(Stage, Hist)]) -> Vec<(Stage, Hist)> {
+        let recent = |(stage, total): &(Stage, Hist)| {
+            let earlier = self.copies[1].iter().find(|(of, _)| of == stage);
+            (*stage, earlier.map_or_else(|| total.clone(), |(_, earlier)| total.since(earlier)))
+        };
+        totals.iter().map(recent).collect()
+    }
+}
+
 fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
@@ -159,6 +191,22 @@ mod tests {
         assert!(!latencies.should_sample());
         let all = 1 + UNTIMED_MAX;
         assert_eq!(counted(&latencies)[0], ("delivery", 1 + all, 1100 + all * 500));
+    }
+
+    #[test]
+    fn the_last_minute_forgets_a_slow_turn() {
+        let (mut latencies, mut last_minute) = (Latencies::default(), LastMinute::default());
+        for (seconds, length, expected) in
+            [(1, 900, (1, 900)), (31, 20, (2, 900)), (61, 10, (2, 20)), (200, 5, (1, 5))]
+        {
+            let now = Time::ZERO + Duration::from_secs(seconds);
+            if last_minute.is_due(now) {
+                last_minute.advance(now, latencies.report());
+            }
+            latencies.end_turn(now, now + Duration::from_nanos(length));
+            let (_, turns) = &last_minute.of(&latencies.report())[3];
+            assert_eq!((turns.count(), turns.max_nanos()), expected, "at {seconds} s");
+        }
     }
 
     #[test]

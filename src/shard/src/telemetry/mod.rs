@@ -5,9 +5,11 @@
 //! describe connections.
 
 pub(super) mod account_stats;
+mod busy;
 mod closed;
 mod driver;
 pub(super) mod incidents;
+mod lag;
 mod latency;
 pub(super) mod log;
 pub(super) mod protocol_trace;
@@ -25,9 +27,12 @@ pub(crate) struct Telemetry {
     pub(crate) counters: Counters,
     /// The ring's [busy time](ringmesh_ring::Counters::busy).
     pub(crate) busy: Duration,
+    pub(crate) busy_times: busy::BusyTimes,
+    pub(crate) lags: lag::Lags,
     pub(crate) accounts: account_stats::AccountCounters,
     pub(crate) traces: MessageTraces,
     pub(crate) latency: latency::Latencies,
+    pub(crate) last_minute: latency::LastMinute,
     pub(crate) incidents: incidents::Incidents,
     pub(crate) closed: closed::ClosedConnections,
     log_throttle: log::LogThrottle,

@@ -2,12 +2,14 @@
 //!
 //! A connection's figures come from its session and from its link.
 
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::ids::{ConnSlot, ShardId};
 use ringmesh_base::report::{
-    ConnectionReport, LinkHealth, LinkProtocol, SublistStats, SubscriptionReport, SuspectedLink,
+    ConnectionReport, LinkHealth, LinkProtocol, MemberReport, SublistStats, SubscriptionReport,
+    SuspectedLink, Timing, WorkerReport,
 };
 use ringmesh_base::subject::Name;
 use ringmesh_conn::{EngineOptions, Session, SessionTable};
+use ringmesh_ring::Time;
 use ringmesh_routing::outbound::{Link, LinkTable};
 use ringmesh_routing::router::Router;
 use ringmesh_routing::sublist::{self, Importer, Owner, Subscription};
@@ -36,12 +38,18 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
+fn name_of(session: &Session) -> String {
+    session.metadata.as_deref().map_or("", |metadata| &*metadata.name).to_owned()
+}
+
 /// Describes the connections and subscriptions of a shard.
 pub(crate) struct Reporter<'a> {
     pub(super) sessions: &'a SessionTable,
     pub(super) links: &'a LinkTable,
     pub(super) router: &'a Router,
     pub(super) options: &'a EngineOptions,
+    shard: ShardId,
+    now: Time,
 }
 
 impl<'a> Reporter<'a> {
@@ -51,7 +59,45 @@ impl<'a> Reporter<'a> {
             links: &conns.links,
             router: &routing.router,
             options: &cx.options,
+            shard: cx.mail.shard,
+            now: cx.now,
         }
+    }
+
+    /// A link's cost, and its lag as of the last measurement.
+    pub(crate) fn timing(&self, link: &Link) -> Timing {
+        Timing {
+            shard: self.shard,
+            lag: link.age.lag(),
+            busy: link.busy.total(),
+            busy_last_minute: link.busy.last_minute(self.now),
+        }
+    }
+
+    /// The report of the member of a service in the balancer's `slot`.
+    pub(super) fn member_at(&self, slot: usize) -> Option<MemberReport> {
+        let account_name = |account| self.options.accounts.name(account).to_owned();
+        let (id, report) = self.router.balancer.member_report(slot, self.now, account_name)?;
+        let Owner::Client(slot) = self.router.subscriptions.get(id.index())?.owner else {
+            return None;
+        };
+        // The subscriptions of a closed connection outlive its session until their teardown.
+        let session = self.sessions.get(slot)?;
+        Some(MemberReport { cid: session.cid, name: name_of(session), ..report })
+    }
+
+    /// The `pulls`, which are sorted, that the connection in `slot` has sent.
+    pub(super) fn workers_at(&self, slot: usize, pulls: &[u32]) -> Option<Vec<WorkerReport>> {
+        let slot = ConnSlot::at(slot);
+        let sent = self.links.at(slot)?.unacked.as_ref()?.pull_ids();
+        let session = self.sessions.get(slot)?;
+        let report = |pull| WorkerReport {
+            pull,
+            account: self.options.accounts.name(session.account).to_owned(),
+            cid: session.cid,
+            name: name_of(session),
+        };
+        Some(sent.filter(|pull| pulls.binary_search(pull).is_ok()).map(report).collect())
     }
 
     pub(crate) fn subscription(&self, subscription: &Subscription, cid: u64) -> SubscriptionReport {
@@ -88,6 +134,7 @@ impl<'a> Reporter<'a> {
             out_bytes: link.out_bytes,
             stalls: client.stalls,
             throttled: client.throttled,
+            timing: self.timing(link),
             subscriptions: dispatch::subscription_count(client),
             compression: ringmesh_conn::leaf::compression_mode(client, link),
             name: string(|metadata| &metadata.name),

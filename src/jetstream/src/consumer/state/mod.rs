@@ -222,6 +222,8 @@ pub(crate) struct Pending {
     pub(crate) consumer_seq: u64,
     /// The start of its wait: its latest delivery, NAK or in-progress acknowledgement.
     pub(crate) since: Time,
+    /// The id of the pull request that got its latest delivery, or 0 if that is unknown.
+    pub(crate) pull: u32,
     /// `deadline` and `is_queued` hold a [`Due`], which as one field would take 8 bytes more.
     deadline: Time,
     is_queued: bool,
@@ -396,12 +398,20 @@ impl AckState {
         self.charge();
     }
 
+    /// Notes which pull request a pending message was delivered to.
+    pub(super) fn set_pull(&mut self, seq: u64, pull: u32) {
+        if let Some(pending) = self.pending.get_mut(seq) {
+            pending.pull = pull;
+        }
+    }
+
     /// Makes a message pending unless it already is. The caller must set its deadline.
     fn add_pending(&mut self, seq: u64, consumer_seq: u64, since: Time) {
         if !self.pending.contains(seq) {
             let pending = Pending {
                 consumer_seq,
                 since,
+                pull: 0,
                 deadline: since,
                 is_queued: true,
                 is_delayed: false,
@@ -697,6 +707,13 @@ impl AckState {
 impl AckState {
     pub(super) fn pending(&self, seq: u64) -> Option<&Pending> {
         self.pending.get(seq)
+    }
+
+    /// The message that a worker has had for the longest time, among the first that are pending.
+    pub(super) fn oldest_job(&self) -> Option<(u64, Pending)> {
+        let first = self.pending.iter_from(0).take(MESSAGES_PER_STEP);
+        let jobs = first.filter(|(_, pending)| !pending.is_queued && !pending.is_delayed);
+        jobs.min_by_key(|(_, pending)| pending.since)
     }
 
     pub(super) fn is_pending(&self, seq: u64) -> bool {

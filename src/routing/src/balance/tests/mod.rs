@@ -53,7 +53,7 @@ fn sweep(balancer: &mut Balancer, millis: u64) {
 }
 
 fn reports(balancer: &Balancer) -> Vec<ServiceReport> {
-    balancer.report(0..balancer.report_slots(), |account| account.0.to_string())
+    balancer.report(0..balancer.report_slots(), Time::ZERO, |account| account.0.to_string())
 }
 
 /// The responses and unanswered requests of each service.

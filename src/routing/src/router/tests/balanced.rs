@@ -103,7 +103,8 @@ impl Rig {
 
     /// The responses and errors in the statistics.
     fn measured(&self) -> Vec<(u64, u64)> {
-        let reports = self.shard.router.balancer.report(0..usize::MAX, |_| String::new());
+        let reports =
+            self.shard.router.balancer.report(0..usize::MAX, Time::ZERO, |_| String::new());
         reports.iter().map(|report| (report.latency.count(), report.errors)).collect()
     }
 }

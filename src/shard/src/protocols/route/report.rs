@@ -75,6 +75,7 @@ fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
         silence: route.silence(monitor.cx.now),
         suspected_since: fault_since.into_iter().chain(route.heartbeat.suspected_since()).min(),
         pending_bytes: link.pending_bytes() as u64,
+        timing: Reporter::new(monitor.cx, monitor.conns, monitor.routing).timing(link),
         in_msgs: route.publisher.in_msgs,
         out_msgs: link.out_msgs,
         in_bytes: route.publisher.in_bytes,
