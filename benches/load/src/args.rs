@@ -2,14 +2,14 @@
 
 use crate::sys::SECOND_NS;
 use crate::uring::CONNECTIONS_MAX;
-use crate::url::ServerUrl;
+use crate::url::ServerUrls;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
 /// Latency histograms and throughput of any server that speaks the NATS client protocol.
 ///
-/// Exit codes: 0 success; 1 messages were lost or connections closed; 2 invalid arguments, or no
-/// connection.
+/// Exit codes: 0 success; 1 messages were lost or connections closed, or `compare` found a
+/// regression; 2 invalid arguments, or no connection; 130 interrupted, with the results so far.
 #[derive(Debug, Parser)]
 #[command(version, max_term_width = 100, args_override_self = true)]
 pub(crate) struct Cli {
@@ -49,15 +49,18 @@ pub(crate) enum Mode {
     Kv(KvArgs),
     /// Draw percentile curves from .hgrm files.
     Plot(PlotArgs),
+    /// Compare two saved runs; exits with 1 if the second is worse.
+    Compare(CompareArgs),
 }
 
 /// The server under test.
 #[derive(Args, Debug)]
 pub(crate) struct TargetArgs {
     /// Server: `nats://[user:password@|token@]host[:port]`, or `tls://` for one with TLS, or
-    /// `unix:///PATH` for a Unix socket
+    /// `ws://` or `wss://`, or `unix:///PATH` for a Unix socket. Several with commas: the first
+    /// that responds is used, and a run fails over to the next
     #[arg(short, long, default_value = "nats://127.0.0.1:4222", value_name = "URL")]
-    pub(crate) server: ServerUrl,
+    pub(crate) server: ServerUrls,
     /// Server process on this machine, for its CPU time and memory; several with commas
     #[arg(short = 'i', long, value_name = "PID", value_delimiter = ',')]
     pub(crate) server_pid: Vec<u32>,
@@ -68,7 +71,23 @@ pub(crate) struct TargetArgs {
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = duration)]
     pub(crate) lost_after: u64,
     #[command(flatten)]
+    pub(crate) login: LoginArgs,
+    #[command(flatten)]
     pub(crate) tls: TlsArgs,
+}
+
+/// Logins besides the one in the URL.
+#[derive(Args, Debug)]
+pub(crate) struct LoginArgs {
+    /// Credentials file with a user's JWT and seed
+    #[arg(long, value_name = "FILE", conflicts_with = "nkey")]
+    pub(crate) creds: Option<PathBuf>,
+    /// File with a user's NKey seed
+    #[arg(long, value_name = "FILE")]
+    pub(crate) nkey: Option<PathBuf>,
+    /// Token for all servers
+    #[arg(long, value_name = "TOKEN")]
+    pub(crate) token: Option<String>,
 }
 
 /// TLS options. Setting any of them makes TLS mandatory.
@@ -115,6 +134,9 @@ pub(crate) struct OutputArgs {
     /// the run's name
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     pub(crate) hgrm: Option<PathBuf>,
+    /// Write a histogram for every second, as HdrHistogram's interval log
+    #[arg(long, value_name = "FILE", value_parser = new_file)]
+    pub(crate) hlog: Option<PathBuf>,
     /// Draw the percentiles
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     pub(crate) svg: Option<PathBuf>,
@@ -135,7 +157,7 @@ pub(crate) struct PayloadArgs {
     pub(crate) subject: String,
     /// Server of the subscribers, when it is another one of the same mesh
     #[arg(long, value_name = "URL")]
-    pub(crate) subscribe_server: Option<ServerUrl>,
+    pub(crate) subscribe_server: Option<ServerUrls>,
 }
 
 /// How messages differ from each other.
@@ -480,7 +502,8 @@ pub(crate) struct KvArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct PlotArgs {
-    /// Percentile distributions in microseconds: FILE, or LABEL=FILE
+    /// Percentile distributions: FILE, or LABEL=FILE. A file that does not state its unit needs
+    /// :ns, :us, :ms or :s after its name
     #[arg(required = true, value_name = "HGRM")]
     pub(crate) files: Vec<String>,
     /// Output file
@@ -489,6 +512,21 @@ pub(crate) struct PlotArgs {
     /// Title of the plot
     #[arg(short, long, default_value = "Latency by percentile")]
     pub(crate) title: String,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct CompareArgs {
+    /// The baseline: the output of --json, or a .hgrm file as `plot` takes it
+    pub(crate) before: String,
+    /// The run to judge, in the same form
+    pub(crate) after: String,
+    /// How much worse a figure may be
+    #[arg(short, long, default_value = "10", value_name = "PERCENT", value_parser = percent)]
+    pub(crate) threshold: f64,
+    /// The figures that decide, by their names in JSON; several with commas (default: p50_us,
+    /// p99_us, the mode's rate, and bytes_each)
+    #[arg(short, long, value_name = "NAME", value_delimiter = ',')]
+    pub(crate) figures: Vec<String>,
 }
 
 /// One or more rates, in messages a second.
@@ -557,6 +595,11 @@ fn count(text: &str) -> Result<u64, String> {
     }
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "checked above")]
     Ok(number as u64)
+}
+
+fn percent(text: &str) -> Result<f64, String> {
+    let number = text.trim_end_matches('%').trim().parse().ok();
+    number.filter(|number| (0.0..=1e6).contains(number)).ok_or_else(|| "a percentage from 0".into())
 }
 
 fn connections(text: &str) -> Result<u32, String> {
@@ -667,7 +710,9 @@ mod tests {
         check_refused("latency --duration 5h", "unit of time");
         check_refused("latency --subject a..b", "no empty token");
         check_refused("latency --subject a.>", "no wildcard");
-        check_refused("latency --server ws://h", "only nats://, tls:// and unix://");
+        check_refused("latency --server a,http://h", "only nats://, tls://, ws://, wss:// and");
+        check_refused("latency --creds a --nkey b", "cannot be used with");
+        check_refused("compare a b --threshold nan", "a percentage");
         check_refused("latency --tls-cert a.pem", "--tls-key");
         check_refused("storm --tlskey a.pem", "--tls-cert");
         check_refused("request --count 1.5", "whole number");

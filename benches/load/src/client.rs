@@ -4,6 +4,7 @@
 //! Credentials are sent only after INFO has shown whether TLS is required.
 
 use crate::error::Fault;
+use crate::failover::{Origin, Servers};
 use crate::server::{Server, ServerInfo, connect_fault};
 use crate::stream::Stream;
 use crate::sys::{self, Interest, Poller, SECOND_NS};
@@ -43,39 +44,57 @@ pub(crate) struct Client {
     pongs_owed: u32,
     /// The connection's role, for error messages.
     role: &'static str,
+    /// `None` until the login has succeeded.
+    origin: Option<Origin>,
+    /// Whether the connection has ended.
+    broken: bool,
     pub(crate) info: ServerInfo,
 }
 
 impl Client {
-    /// Connects, authenticates and waits for the PONG.
+    /// Connects to one of `servers`, authenticates and waits for the PONG.
     ///
     /// # Errors
     /// [`Fault::Connect`] when there is no session within [`HANDSHAKE_NS_MAX`].
-    pub(crate) fn dial(server: &Server, role: &'static str, kind: Traffic) -> Result<Self, Fault> {
+    pub(crate) fn dial(
+        servers: &Servers,
+        role: &'static str,
+        traffic: Traffic,
+    ) -> Result<Self, Fault> {
+        let client = servers.try_each(|server| Self::dial_one(server, role, traffic))?;
+        let origin = Origin { servers: servers.clone(), role, traffic, subjects: Vec::new() };
+        Ok(Self { origin: Some(origin), ..client })
+    }
+
+    fn dial_one(server: &Server, role: &'static str, kind: Traffic) -> Result<Self, Fault> {
         let timeout = Duration::from_nanos(HANDSHAKE_NS_MAX);
         let socket =
             server.address.connect(timeout).map_err(|error| connect_fault(&server.url, error))?;
         let stream = Stream::new(socket);
         let capacity = if kind == Traffic::Busy { BUSY_INBOX_BYTES } else { IDLE_INBOX_BYTES };
-        let inbox = Inbox::with_capacity(capacity);
-        let mut client = Self { stream, inbox, pongs_owed: 0, role, info: ServerInfo::default() };
+        let mut client = Self::new(stream, capacity, role);
         client.log_in(server).map_err(|fault| match fault {
             Fault::Connect { .. } | Fault::Os { .. } => fault,
-            Fault::Disconnected { why, .. } => connect_fault(&server.url, why),
+            Fault::Disconnected { why, .. } | Fault::Refused { why, .. } => {
+                connect_fault(&server.url, why)
+            }
             other => connect_fault(&server.url, other),
         })?;
         Ok(client)
     }
 
+    fn new(stream: Stream, inbox_bytes: usize, role: &'static str) -> Self {
+        let (inbox, info) = (Inbox::with_capacity(inbox_bytes), ServerInfo::default());
+        Self { stream, inbox, pongs_owed: 0, role, origin: None, broken: false, info }
+    }
+
     fn log_in(&mut self, server: &Server) -> Result<(), Fault> {
-        if server.tls.first {
-            server.secure(&mut self.stream, &self.inbox)?;
-        }
-        self.await_info(server.tls.first)?;
+        server.begin(&mut self.stream, &self.inbox)?;
+        self.await_info(server)?;
         if server.upgrades(&self.info)? {
             server.secure(&mut self.stream, &self.inbox)?;
         }
-        self.send_all(&server.hello())?;
+        self.send_all(&server.hello(&self.info))?;
         self.await_response(Response::Pong)
     }
 
@@ -92,9 +111,13 @@ impl Client {
         &mut self,
         subjects: impl IntoIterator<Item = String>,
     ) -> Result<(), Fault> {
+        let subjects: Vec<String> = subjects.into_iter().collect();
         let lines =
-            subjects.into_iter().zip(1..).map(|(subject, sid)| format!("SUB {subject} {sid}\r\n"));
+            subjects.iter().zip(1..).map(|(subject, sid)| format!("SUB {subject} {sid}\r\n"));
         self.send_all((lines.collect::<String>() + "PING\r\n").as_bytes())?;
+        if let Some(origin) = self.origin.as_mut().filter(|origin| origin.servers.can_fail_over()) {
+            origin.subjects = subjects;
+        }
         self.await_response(Response::Pong)
     }
 
@@ -112,15 +135,23 @@ impl Client {
                 Some(Event::Message(message)) => return take(&message),
                 Some(Event::Ping) => self.send_all(PONG)?,
                 Some(Event::Pong | Event::Info(_)) => {}
-                Some(Event::Error(text)) => return Err(disconnected(self.role, text)),
+                Some(Event::Error(text)) => return Err(refused(self.role, text)),
                 None => self.await_input(deadline)?,
             }
         }
     }
 
-    /// The stream, the unparsed input and the role, for another I/O driver.
-    pub(crate) fn into_parts(self) -> (Stream, Inbox, &'static str) {
-        (self.stream, self.inbox, self.role)
+    /// The stream, the unparsed input and the set-up, for another I/O driver.
+    pub(crate) fn into_parts(self) -> (Stream, Inbox, Origin) {
+        (self.stream, self.inbox, self.origin.expect("`dial` gives every client its origin"))
+    }
+
+    pub(crate) fn origin(&self) -> Option<&Origin> {
+        self.origin.as_ref()
+    }
+
+    pub(crate) fn is_broken(&self) -> bool {
+        self.broken
     }
 
     /// The socket, for epoll registration.
@@ -145,7 +176,7 @@ impl Client {
     /// [`take_pong`](Self::take_pong).
     ///
     /// # Errors
-    /// [`Fault::Disconnected`] on -ERR, [`Fault::Protocol`] on invalid input, or `take`'s error.
+    /// [`Fault::Refused`] on -ERR, [`Fault::Protocol`] on invalid input, or `take`'s error.
     #[inline]
     pub(crate) fn take_messages(
         &mut self,
@@ -156,7 +187,7 @@ impl Client {
                 Event::Message(message) => take(&message)?,
                 Event::Ping => self.pongs_owed += 1,
                 Event::Pong | Event::Info(_) => {}
-                Event::Error(text) => return Err(disconnected(self.role, text)),
+                Event::Error(text) => return Err(refused(self.role, text)),
             }
         }
         Ok(())
@@ -217,8 +248,12 @@ impl Client {
         }
     }
 
-    fn await_info(&mut self, tls_first: bool) -> Result<(), Fault> {
-        let hint = if tls_first { "" } else { "; a server that waits for TLS needs --tls-first" };
+    fn await_info(&mut self, server: &Server) -> Result<(), Fault> {
+        let hint = match (self.is_secure(), server.url.is_websocket()) {
+            (true, _) => "",
+            (false, true) => "; use the server's WebSocket port, with wss:// if it has TLS",
+            (false, false) => "; a server that waits for TLS needs --tls-first",
+        };
         self.await_response(Response::Info).map_err(|fault| match fault {
             Fault::Disconnected { role, why } => Fault::Disconnected { role, why: why + hint },
             other => other,
@@ -235,7 +270,7 @@ impl Client {
                         Response::Info
                     }
                     Event::Pong => Response::Pong,
-                    Event::Error(text) => return Err(disconnected(self.role, text)),
+                    Event::Error(text) => return Err(refused(self.role, text)),
                     Event::Ping => {
                         self.pongs_owed += 1;
                         continue;
@@ -281,8 +316,10 @@ impl Client {
         self.disconnected(error)
     }
 
-    fn disconnected(&self, why: impl ToString) -> Fault {
-        disconnected(self.role, why)
+    #[cold]
+    fn disconnected(&mut self, why: impl ToString) -> Fault {
+        self.broken = true;
+        Fault::Disconnected { role: self.role.into(), why: why.to_string() }
     }
 }
 
@@ -298,15 +335,15 @@ pub(crate) fn watch(clients: &[Client]) -> Result<Poller, Fault> {
     Ok(poller)
 }
 
-fn disconnected(role: &str, why: impl ToString) -> Fault {
-    Fault::Disconnected { role: role.into(), why: why.to_string() }
+/// The fault for a server's -ERR.
+pub(crate) fn refused(role: &str, why: &str) -> Fault {
+    Fault::Refused { role: role.into(), why: why.into() }
 }
 
 #[cfg(test)]
 impl Client {
     /// A session on a stream that needs no login.
     pub(crate) fn over(stream: Stream) -> Self {
-        let inbox = Inbox::with_capacity(IDLE_INBOX_BYTES);
-        Self { stream, inbox, pongs_owed: 0, role: "a test", info: ServerInfo::default() }
+        Self::new(stream, IDLE_INBOX_BYTES, "a test")
     }
 }

@@ -10,8 +10,14 @@ pub(crate) enum Fault {
     Lost { received: u64, wanted: u64 },
     /// Messages were duplicated or reordered.
     Disordered { messages: u64 },
-    /// The server closed a connection or sent -ERR during a run.
+    /// A connection ended during a run.
     Disconnected { role: String, why: String },
+    /// The server sent -ERR during a run.
+    Refused { role: String, why: String },
+    /// A signal ended the run.
+    Interrupted,
+    /// `compare` found the second run worse.
+    Worse(String),
     /// The bytes are not the NATS client protocol.
     Protocol(String),
     /// A response is an error or has the wrong content, or the server's counts differ from ours.
@@ -31,8 +37,12 @@ impl Fault {
             Self::Lost { .. }
             | Self::Disordered { .. }
             | Self::Disconnected { .. }
+            | Self::Refused { .. }
+            | Self::Worse(_)
             | Self::Protocol(_)
             | Self::Unexpected(_) => 1,
+            // What shells report for a program that Ctrl-C has ended.
+            Self::Interrupted => 130,
             Self::Connect { .. } | Self::Usage(_) | Self::Os { .. } => 2,
         }
     }
@@ -53,7 +63,9 @@ impl fmt::Display for Fault {
             Self::Disordered { messages } => {
                 write!(f, "{messages} messages came twice or out of order")
             }
-            Self::Disconnected { role, why } => {
+            Self::Interrupted => f.write_str("interrupted"),
+            Self::Worse(what) => write!(f, "the second run is worse: {what}"),
+            Self::Disconnected { role, why } | Self::Refused { role, why } => {
                 write!(f, "{role} was cut or refused by the server: {why}")
             }
             Self::Protocol(what) => write!(f, "not the NATS protocol: {what}"),

@@ -12,6 +12,11 @@ const TICKS_PER_HALF: u32 = 5;
 const NS_PER_US: f64 = 1000.0;
 /// The first line of a percentile distribution.
 const HGRM_HEAD: &str = "       Value     Percentile TotalCount 1/(1-Percentile)\n\n";
+/// Begins the comment in which we state the unit. The format itself has none, and programs differ:
+/// `nats latency` and wrk2 write milliseconds.
+const UNIT_COMMENT: &str = "#[Unit = ";
+/// The names of units, with their size in microseconds.
+const UNITS: [(&str, f64); 4] = [("ns", 1e-3), ("us", 1.0), ("ms", 1e3), ("s", 1e6)];
 
 /// A latency histogram with three significant digits.
 #[derive(Clone)]
@@ -29,6 +34,14 @@ impl Latencies {
     #[inline]
     pub(crate) fn record(&mut self, ns: u64) {
         self.histogram.saturating_record(ns);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.histogram.reset();
+    }
+
+    pub(crate) fn histogram(&self) -> &Histogram<u64> {
+        &self.histogram
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -64,6 +77,7 @@ impl Latencies {
         let _ = writeln!(text, "#[Mean    = {mean:12.3}, StdDeviation   = {deviation:12.3}]");
         let _ = writeln!(text, "#[Max     = {max:12.3}, Total count    = {count:12}]");
         let _ = writeln!(text, "#[Buckets = {buckets:12}, SubBuckets     = {:12}]", 2048);
+        let _ = writeln!(text, "{UNIT_COMMENT}us]");
     }
 }
 
@@ -94,11 +108,12 @@ pub(crate) struct Curve {
 }
 
 impl Curve {
-    /// Reads a `.hgrm` file in microseconds.
+    /// Reads a `.hgrm` file. `unit_us` is the unit that the user has given, if any.
     ///
     /// # Errors
-    /// If a line is malformed or out of order.
-    pub(crate) fn parse(label: &str, text: &str) -> Result<Self, String> {
+    /// If a line is malformed or out of order, or the unit is unknown or contradicts the file.
+    pub(crate) fn parse(label: &str, text: &str, unit_us: Option<f64>) -> Result<Self, String> {
+        let text = text.trim_start_matches('\u{feff}');
         let mut points: Vec<Point> = Vec::new();
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') || line.starts_with("Value") {
@@ -118,8 +133,32 @@ impl Curve {
         if points.is_empty() {
             return Err("no percentile in it".into());
         }
+        let stated = |line: &str| unit(line.trim().strip_prefix(UNIT_COMMENT)?.strip_suffix(']')?);
+        let unit_us = match (text.lines().find_map(stated), unit_us) {
+            (Some(stated), Some(given)) if stated != given => {
+                return Err("the file states another unit; remove the one after its name".into());
+            }
+            (Some(unit_us), _) | (None, Some(unit_us)) => unit_us,
+            (None, None) => {
+                return Err("the file does not state its unit; add :ns, :us, :ms or :s to its \
+                            name. `nats latency` and wrk2 write ms, and earlier versions of \
+                            ringmesh-load us"
+                    .into());
+            }
+        };
+        points.iter_mut().for_each(|point| point.us *= unit_us);
         Ok(Self { label: label.into(), points })
     }
+}
+
+/// Splits `FILE:UNIT` into the file and the size of the unit in microseconds.
+pub(crate) fn split_unit(argument: &str) -> (&str, Option<f64>) {
+    let split = argument.rsplit_once(':').and_then(|(path, name)| Some((path, unit(name)?)));
+    split.map_or((argument, None), |(path, unit_us)| (path, Some(unit_us)))
+}
+
+fn unit(name: &str) -> Option<f64> {
+    UNITS.iter().find(|(known, _)| *known == name).map(|(_, us)| *us)
 }
 
 fn parse_line(line: &str) -> Option<Point> {
@@ -127,7 +166,8 @@ fn parse_line(line: &str) -> Option<Point> {
     let value: f64 = words.next()?.parse().ok()?;
     let quantile: f64 = words.next()?.parse().ok()?;
     words.next()?.parse::<u64>().ok()?;
-    (value >= 0.0 && (0.0..=1.0).contains(&quantile)).then_some(Point { quantile, us: value })
+    (value.is_finite() && value >= 0.0 && (0.0..=1.0).contains(&quantile))
+        .then_some(Point { quantile, us: value })
 }
 
 #[cfg(test)]
@@ -165,7 +205,7 @@ mod tests {
     #[test]
     fn hgrm_round_trips() {
         let text = one_to_a_thousand_us().to_hgrm();
-        let curve = Curve::parse("a", &text).unwrap();
+        let curve = Curve::parse("a", &text, None).unwrap();
         assert!((at(&curve, 0.5) - 500.0).abs() < 1.0, "{}", at(&curve, 0.5));
         assert!((at(&curve, 0.99) - 990.0).abs() < 2.0, "{}", at(&curve, 0.99));
         assert_eq!(curve.points.last().map(|point| point.quantile), Some(1.0));
@@ -187,15 +227,20 @@ mod tests {
     #[test]
     fn the_hgrm_of_another_program_is_read() {
         let rows = " 0.921 0.00 1 1.00\n 3.000 0.50 10 2.00\n 12.000 1.00 20 inf\n#[Mean = 1]\n";
-        let curve = Curve::parse("other", &format!("{HGRM_HEAD}{rows}")).unwrap();
-        let expected = [(0.0, 0.921), (0.5, 3.0), (1.0, 12.0)];
+        let text = format!("{HGRM_HEAD}{rows}");
+        assert!(Curve::parse("other", &text, None).unwrap_err().contains("add :ns, :us, :ms"));
+        let (path, unit_us) = split_unit("a:b.hgrm:ms");
+        let curve = Curve::parse(path, &text, unit_us).unwrap();
+        assert_eq!(curve.label, "a:b.hgrm");
+        assert!(Curve::parse("ours", &one_to_a_thousand_us().to_hgrm(), unit_us).is_err());
+        let expected = [(0.0, 921.0), (0.5, 3000.0), (1.0, 12_000.0)];
         assert_eq!(curve.points, expected.map(|(quantile, us)| Point { quantile, us }));
     }
 
     #[test]
     fn invalid_hgrm_is_rejected() {
         for text in ["", "hello\n", "1 2 3\n", "1 0.5 x\n", "2 0.9 3\n1 0.5 9\n", "-1 0.5 1\n"] {
-            assert!(Curve::parse("x", text).is_err(), "{text:?}");
+            assert!(Curve::parse("x", text, Some(1.0)).is_err(), "{text:?}");
         }
     }
 }

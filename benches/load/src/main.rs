@@ -2,18 +2,24 @@
 //! protocol.
 //!
 //! The generator uses one thread, non-blocking sockets and epoll to keep its own overhead low. A
-//! [`client`] connects to a [`server`] over a [`stream`], optionally with [`tls`], using the codec
-//! in [`wire`]. The [`modes`] drive clients and produce a [`report`]. Raw system calls are in
-//! [`sys`]. Workloads with many active connections hand their clients to the [`uring`] driver.
+//! [`client`] connects to a [`server`] over a [`stream`], optionally with [`tls`] and [`websocket`],
+//! using the codec in [`wire`]; [`failover`] chooses the server. The [`modes`] drive clients, feed
+//! a [`recorder`] and produce a [`report`]. Raw system calls are in [`sys`]. Workloads with many
+//! active connections hand their clients to the [`uring`] driver.
 
 mod address;
 mod args;
 mod client;
+mod compare;
 mod error;
+mod failover;
+mod interrupt;
 mod latency;
+mod login;
 mod modes;
 mod plot;
 mod progress;
+mod recorder;
 mod report;
 mod server;
 mod stream;
@@ -23,12 +29,13 @@ mod uring;
 mod url;
 mod usage;
 mod variety;
+mod websocket;
 mod wire;
 
 use args::{Cli, Mode, OutputArgs, PlotArgs, PrintArgs};
 use clap::Parser as _;
 use error::Fault;
-use latency::Curve;
+use latency::{Curve, split_unit};
 use modes::workloads;
 use report::Report;
 use std::fs;
@@ -77,13 +84,20 @@ fn run(mode: Mode) -> Result<(), Fault> {
             finish_with_files(workloads::kv::run(&args)?, &args.publish.common.output)
         }
         Mode::Plot(args) => plot(&args),
+        Mode::Compare(args) => {
+            let compare::Comparison { table, fault } = compare::run(&args)?;
+            io::stdout().write_all(table.as_bytes()).map_err(Fault::os("standard output"))?;
+            fault.map_or(Ok(()), Err)
+        }
     }
 }
 
 /// Prints the report and writes its files, then returns the run's error, if any.
 fn finish_with_files(report: Report, output: &OutputArgs) -> Result<(), Fault> {
-    print(&report, &output.print)?;
+    // Ctrl-C also ends the other commands of a pipeline, so the files must not depend on printing.
+    let printed = print(&report, &output.print);
     report.write_files(output)?;
+    printed?;
     report.fault.map_or(Ok(()), Err)
 }
 
@@ -103,8 +117,9 @@ fn plot(args: &PlotArgs) -> Result<(), Fault> {
     report::write_plot(&args.output, &args.title, &curves)
 }
 
-/// `LABEL=FILE`, or a file whose name is its label.
+/// `[LABEL=]FILE[:UNIT]`. The default label is the file's name.
 fn read_curve(argument: &str) -> Result<Curve, Fault> {
+    let (argument, unit) = split_unit(argument);
     let stem = |path: &str| {
         let stem = Path::new(path).file_stem().unwrap_or_default();
         stem.to_string_lossy().into_owned()
@@ -114,5 +129,5 @@ fn read_curve(argument: &str) -> Result<Curve, Fault> {
         None => (stem(argument), argument),
     };
     let text = fs::read_to_string(path).map_err(Fault::os(path))?;
-    Curve::parse(&label, &text).map_err(|why| Fault::Usage(format!("{path}: {why}")))
+    Curve::parse(&label, &text, unit).map_err(|why| Fault::Usage(format!("{path}: {why}")))
 }

@@ -4,13 +4,15 @@ use crate::args::OutputArgs;
 use crate::error::Fault;
 use crate::latency::{Curve, Latencies};
 use crate::plot;
+use crate::recorder::{IntervalLog, Recorded};
 use serde_json::{Map, Value, json};
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 /// Percentiles of every table, with their names in JSON.
-const PERCENTILES: [(&str, f64); 5] =
+pub(crate) const PERCENTILES: [(&str, f64); 5] =
     [("p50_us", 50.0), ("p90_us", 90.0), ("p99_us", 99.0), ("p999_us", 99.9), ("p9999_us", 99.99)];
 
 /// One number: the name carries the unit.
@@ -41,8 +43,15 @@ impl Run {
         self.add(key, count as f64);
     }
 
-    /// Adds the percentiles, and keeps the latencies for the files.
-    pub(crate) fn add_latencies(&mut self, latencies: Latencies) {
+    /// Adds the percentiles, and keeps the latencies for the files. A run in which nothing has
+    /// arrived has no percentiles.
+    pub(crate) fn add_latencies(&mut self, Recorded { latencies, is_warm_up }: Recorded) {
+        if latencies.len() == 0 {
+            return;
+        }
+        if is_warm_up {
+            self.add("only_warm_up", 1.0);
+        }
         for (key, percent) in PERCENTILES {
             self.add(key, latencies.percentile_us(percent));
         }
@@ -50,7 +59,7 @@ impl Run {
         self.latencies = Some(latencies);
     }
 
-    fn value(&self, key: &str) -> Option<f64> {
+    pub(crate) fn value(&self, key: &str) -> Option<f64> {
         self.figures.iter().find(|figure| figure.key == key).map(|figure| figure.value)
     }
 }
@@ -66,9 +75,18 @@ pub(crate) struct Report {
     pub(crate) runs: Vec<Run>,
     /// An error that occurred after results were collected.
     pub(crate) fault: Option<Fault>,
+    pub(crate) log: Option<Rc<IntervalLog>>,
 }
 
 impl Report {
+    /// Ends the report at an error in the set-up of a run, keeping the runs before it.
+    ///
+    /// # Errors
+    /// `fault`, if there is no run to report.
+    pub(crate) fn end_with(self, fault: Fault) -> Result<Self, Fault> {
+        if self.runs.is_empty() { Err(fault) } else { Ok(Self { fault: Some(fault), ..self }) }
+    }
+
     /// A heading and a table with one row per metric and one column per run.
     pub(crate) fn to_table(&self) -> String {
         let mut keys: Vec<&str> = Vec::new();
@@ -95,20 +113,23 @@ impl Report {
         })
     }
 
-    /// Writes the requested `.hgrm` files and plot.
+    /// Writes the requested `.hgrm` files and plot, and completes the interval log.
     ///
     /// # Errors
-    /// When there are no latencies, or a file cannot be written.
+    /// When a file cannot be written.
     pub(crate) fn write_files(&self, output: &OutputArgs) -> Result<(), Fault> {
         let measured: Vec<(&Run, &Latencies)> =
             self.runs.iter().filter_map(|run| Some((run, run.latencies.as_ref()?))).collect();
         if let Some(path) = &output.hgrm {
             for (run, latencies) in &measured {
-                let path = path_of_run(path, &run.name, measured.len());
+                let path = path_of_run(path, &run.name, self.runs.len());
                 write_file(&path, &latencies.to_hgrm())?;
             }
         }
-        let Some(path) = &output.svg else { return Ok(()) };
+        self.log.as_ref().map_or(Ok(()), |log| log.finish())?;
+        let Some(path) = output.svg.as_ref().filter(|_| !measured.is_empty()) else {
+            return Ok(());
+        };
         let label = output.label.as_ref().unwrap_or(&self.server);
         let curves: Vec<Curve> = measured
             .iter()
@@ -119,7 +140,8 @@ impl Report {
 }
 
 fn curve(label: &str, latencies: &Latencies) -> Curve {
-    Curve::parse(label, &latencies.to_hgrm()).expect("what we write as a distribution reads back")
+    Curve::parse(label, &latencies.to_hgrm(), None)
+        .expect("what we write as a distribution reads back")
 }
 
 /// Draws `curves` into the file.
@@ -167,7 +189,7 @@ fn push_row(text: &mut String, head: &str, width: usize, cells: impl Iterator<It
     text.push('\n');
 }
 
-fn key_label(key: &str) -> String {
+pub(crate) fn key_label(key: &str) -> String {
     let (name, unit) = match key.rsplit_once('_') {
         Some((name, "us")) => (name, ", us"),
         Some((name, "s")) => (name, "/s"),
@@ -210,7 +232,7 @@ mod tests {
         run.add_count("sent", 5000);
         let mut latencies = Latencies::new();
         latencies.record(64_000);
-        run.add_latencies(latencies);
+        run.add_latencies(Recorded { latencies, is_warm_up: false });
         let mut other = Run::new("20,000/s");
         other.add("out_per_s", 1_234_567.8);
         Report {
@@ -220,6 +242,7 @@ mod tests {
             load: "128 B".into(),
             runs: vec![run, other],
             fault: None,
+            log: None,
         }
     }
 

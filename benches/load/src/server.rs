@@ -2,27 +2,51 @@
 
 use crate::address::Address;
 use crate::error::Fault;
+use crate::login::Login;
 use crate::stream::Stream;
 use crate::tls::Tls;
 use crate::url::{Credentials, ServerUrl};
+use crate::websocket::WebSocket;
 use crate::wire::Inbox;
+use std::rc::Rc;
 
 /// A server, its name resolved once.
-#[derive(Clone, Debug)]
 pub(crate) struct Server {
     pub(crate) url: ServerUrl,
     pub(crate) address: Address,
-    pub(crate) tls: Tls,
+    tls: Tls,
+    login: Rc<Login>,
 }
 
 impl Server {
     /// # Errors
     /// [`Fault::Connect`] when the host's name is unknown.
-    pub(crate) fn resolve(url: &ServerUrl, tls: Tls) -> Result<Self, Fault> {
+    pub(crate) fn resolve(url: &ServerUrl, tls: Tls, login: Rc<Login>) -> Result<Self, Fault> {
         match url.resolve() {
-            Ok(address) => Ok(Self { url: url.clone(), address, tls }),
+            Ok(address) => Ok(Self { url: url.clone(), address, tls, login }),
             Err(error) => Err(connect_fault(url, error)),
         }
+    }
+
+    /// Starts the handshakes that precede INFO: TLS, if it comes first, and WebSocket.
+    ///
+    /// # Errors
+    /// [`Fault::Connect`] for an invalid server name or path.
+    pub(crate) fn begin(&self, stream: &mut Stream, inbox: &Inbox) -> Result<(), Fault> {
+        let wants_tls = self.url.tls || self.tls.required;
+        if self.tls.first || (self.url.is_websocket() && wants_tls) {
+            self.secure(stream, inbox)?;
+        }
+        if self.url.is_websocket() {
+            let websocket = WebSocket::new(&self.url.to_string(), inbox.capacity());
+            stream.frame(websocket.map_err(|why| connect_fault(&self.url, why))?);
+        }
+        Ok(())
+    }
+
+    /// Whether CONNECT must wait for INFO, even if no TLS follows it.
+    pub(crate) fn needs_info(&self) -> bool {
+        self.url.is_websocket() || self.login.signs()
     }
 
     /// Whether TLS begins after INFO.
@@ -30,7 +54,7 @@ impl Server {
     /// # Errors
     /// [`Fault::Connect`] when TLS was requested but the server does not offer it.
     pub(crate) fn upgrades(&self, info: &ServerInfo) -> Result<bool, Fault> {
-        if self.tls.first {
+        if self.tls.first || self.url.is_websocket() {
             return Ok(false);
         }
         let required = self.url.tls || self.tls.required;
@@ -59,7 +83,7 @@ impl Server {
     }
 
     /// CONNECT, followed by a PING to confirm it.
-    pub(crate) fn hello(&self) -> Vec<u8> {
+    pub(crate) fn hello(&self, info: &ServerInfo) -> Vec<u8> {
         let mut options = serde_json::json!({
             "verbose": false, "pedantic": false, "echo": true, "headers": true,
             "no_responders": true, "protocol": 1, "lang": "rust", "name": "ringmesh-load",
@@ -73,6 +97,7 @@ impl Server {
                 options["pass"] = password.as_str().into();
             }
         }
+        self.login.add_to(&mut options, &info.nonce);
         format!("CONNECT {options}\r\nPING\r\n").into_bytes()
     }
 }
@@ -85,6 +110,8 @@ pub(crate) struct ServerInfo {
     /// Largest payload it takes, in bytes.
     pub(crate) max_payload: u64,
     tls: TlsOffer,
+    /// What a login with a key must sign.
+    nonce: String,
 }
 
 /// A server's offer of TLS.
@@ -113,7 +140,8 @@ impl ServerInfo {
         } else {
             TlsOffer::None
         };
-        Ok(Self { label: format!("{product} {version}"), max_payload, tls })
+        let nonce = info["nonce"].as_str().unwrap_or_default().into();
+        Ok(Self { label: format!("{product} {version}"), max_payload, tls, nonce })
     }
 }
 
@@ -128,7 +156,7 @@ mod tests {
 
     #[track_caller]
     fn check(info: &str, label: &str, max_payload: u64) {
-        let expected = ServerInfo { label: label.into(), max_payload, tls: TlsOffer::None };
+        let expected = ServerInfo { label: label.into(), max_payload, ..ServerInfo::default() };
         assert_eq!(ServerInfo::parse(info.as_bytes()).unwrap(), expected, "{info}");
     }
 
@@ -143,7 +171,8 @@ mod tests {
     }
 
     fn server(url: &str) -> Server {
-        Server::resolve(&url.parse().unwrap(), Tls::new(&TlsArgs::default()).unwrap()).unwrap()
+        let tls = Tls::new(&TlsArgs::default()).unwrap();
+        Server::resolve(&url.parse().unwrap(), tls, Rc::default()).unwrap()
     }
 
     #[track_caller]
@@ -168,7 +197,7 @@ mod tests {
 
     #[test]
     fn connect_carries_the_login_of_the_url() {
-        let shown = |url| String::from_utf8(server(url).hello()).unwrap();
+        let shown = |url| String::from_utf8(server(url).hello(&ServerInfo::default())).unwrap();
         assert!(shown("nats://a:b@127.0.0.1").contains(r#""pass":"b""#));
         assert!(shown("nats://t0@127.0.0.1").contains(r#""auth_token":"t0""#));
         assert!(!shown("nats://127.0.0.1").contains("user"));

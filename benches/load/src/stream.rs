@@ -1,12 +1,13 @@
-//! A non-blocking socket with optional TLS.
+//! A non-blocking socket with optional TLS and WebSocket framing.
 //!
-//! Certificates are configured in [`crate::tls`]. Plaintext connections pay one branch per call.
+//! Certificates are configured in [`crate::tls`]. Plaintext connections pay two branches per call.
 //!
 //! Invariant: after [`receive`](Stream::receive), all data read from the socket is in the inbox,
-//! except for a partial record. epoll readiness therefore covers all remaining input. Buffered
+//! except for a partial record or frame. epoll readiness therefore covers all remaining input. Buffered
 //! output is reported by [`has_unsent`](Stream::has_unsent).
 
 use crate::sys::Interest;
+use crate::websocket::{FRAME_BYTES_MAX, WebSocket};
 use crate::wire::Inbox;
 use rustls::{ClientConnection, InvalidMessage};
 use std::io::{self, Read as _, Write as _};
@@ -16,6 +17,12 @@ use std::net::TcpStream;
 const WIRE_BYTES_MAX: usize = 128 << 10;
 
 pub(crate) struct Stream {
+    transport: Transport,
+    websocket: Option<Box<WebSocket>>,
+}
+
+/// The bytes below any WebSocket framing.
+struct Transport {
     socket: TcpStream,
     tls: Option<Box<Session>>,
 }
@@ -30,40 +37,44 @@ pub(crate) struct Session {
 impl Stream {
     /// Plaintext until [`secure`](Self::secure); the socket must not block.
     pub(crate) fn new(socket: TcpStream) -> Self {
-        Self { socket, tls: None }
+        Self { transport: Transport { socket, tls: None }, websocket: None }
     }
 
     /// Enables TLS. Every call advances the handshake, and output is buffered until it completes.
     /// `read_bytes` limits the size of a read.
     pub(crate) fn secure(&mut self, connection: ClientConnection, read_bytes: usize) {
         let wire = vec![0; read_bytes.min(WIRE_BYTES_MAX)];
-        self.tls = Some(Box::new(Session { connection, wire }));
+        self.transport.tls = Some(Box::new(Session { connection, wire }));
+    }
+
+    /// Enables WebSocket. Every receive advances its handshake, which must end before a send.
+    pub(crate) fn frame(&mut self, websocket: WebSocket) {
+        self.websocket = Some(Box::new(websocket));
     }
 
     pub(crate) fn socket(&self) -> &TcpStream {
-        &self.socket
+        &self.transport.socket
     }
 
-    pub(crate) fn into_parts(self) -> (TcpStream, Option<Session>) {
-        (self.socket, self.tls.map(|session| *session))
+    pub(crate) fn into_parts(self) -> (TcpStream, Option<Session>, Option<Box<WebSocket>>) {
+        (self.transport.socket, self.transport.tls.map(|session| *session), self.websocket)
     }
 
     pub(crate) fn is_secure(&self) -> bool {
-        self.tls.is_some()
+        self.transport.tls.is_some()
     }
 
     /// Reads once. Returns whether the inbox received data.
     ///
     /// # Errors
-    /// If the peer closed the connection or TLS failed.
+    /// If the peer closed the connection, or TLS or WebSocket failed.
     #[inline]
     pub(crate) fn receive(&mut self, inbox: &mut Inbox) -> io::Result<bool> {
-        if let Some(session) = &mut self.tls {
-            return session.receive(&self.socket, inbox);
-        }
-        let len = read(&self.socket, inbox.spare())?;
-        inbox.filled(len);
-        Ok(len > 0)
+        let Some(websocket) = &mut self.websocket else { return self.transport.receive(inbox) };
+        let any = self.transport.receive(&mut websocket.input)? && websocket.open(inbox)?;
+        // Flush the upgrade request or a Pong frame. A write error resurfaces on a later read.
+        _ = self.transport.drain(&mut websocket.output);
+        Ok(any)
     }
 
     /// Writes once and returns the bytes consumed, which may be zero.
@@ -72,21 +83,60 @@ impl Stream {
     /// When the other side has closed.
     #[inline]
     pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let Some(websocket) = &mut self.websocket else { return self.transport.send(bytes) };
+        if !self.transport.drain(&mut websocket.output)? {
+            return Ok(0);
+        }
+        let taken = bytes.len().min(FRAME_BYTES_MAX);
+        websocket.seal(&bytes[..taken])?;
+        self.transport.drain(&mut websocket.output)?;
+        Ok(taken)
+    }
+
+    /// Whether TLS or WebSocket has buffered output. Any send or receive flushes it.
+    #[inline]
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.transport.has_unsent()
+            || self.websocket.as_ref().is_some_and(|websocket| !websocket.output.is_empty())
+    }
+
+    /// The epoll interest while waiting for a response.
+    pub(crate) fn interest(&self) -> Interest {
+        if self.has_unsent() { Interest::ReadWrite } else { Interest::Read }
+    }
+}
+
+impl Transport {
+    #[inline]
+    fn receive(&mut self, inbox: &mut Inbox) -> io::Result<bool> {
+        if let Some(session) = &mut self.tls {
+            return session.receive(&self.socket, inbox);
+        }
+        let len = read(&self.socket, inbox.spare())?;
+        inbox.filled(len);
+        Ok(len > 0)
+    }
+
+    #[inline]
+    fn send(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.tls {
             None => zero_if_blocked((&self.socket).write(bytes)),
             Some(session) => session.send(&self.socket, bytes),
         }
     }
 
-    /// Whether TLS has buffered output. Any send or receive flushes it.
     #[inline]
-    pub(crate) fn has_unsent(&self) -> bool {
+    fn has_unsent(&self) -> bool {
         self.tls.as_ref().is_some_and(|session| session.connection.wants_write())
     }
 
-    /// The epoll interest while waiting for a response.
-    pub(crate) fn interest(&self) -> Interest {
-        if self.has_unsent() { Interest::ReadWrite } else { Interest::Read }
+    /// Writes once from the front of `output`. Returns whether nothing is left to send.
+    fn drain(&mut self, output: &mut Vec<u8>) -> io::Result<bool> {
+        if !output.is_empty() || self.has_unsent() {
+            let sent = self.send(output)?;
+            output.drain(..sent);
+        }
+        Ok(output.is_empty() && !self.has_unsent())
     }
 }
 
@@ -251,7 +301,7 @@ pub(crate) mod tests {
         let mut inbox = Inbox::with_capacity(64);
         loop {
             stream.receive(&mut inbox).unwrap();
-            if !stream.tls.as_ref().unwrap().connection.is_handshaking() {
+            if !stream.transport.tls.as_ref().unwrap().connection.is_handshaking() {
                 return (stream, resume, peer);
             }
             await_ready(&stream, stream.interest());

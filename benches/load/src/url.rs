@@ -1,5 +1,5 @@
-//! Server URLs: `nats://[user:password@|token@]host[:port]`, `tls://` to require TLS, or
-//! `unix://[user:password@|token@]/path` for a Unix socket.
+//! Server URLs: `nats://[user:password@|token@]host[:port]`, `tls://` to require TLS, `ws://`
+//! and `wss://` with an optional path, or `unix://[user:password@|token@]/path` for a Unix socket.
 
 use crate::address::Address;
 use std::fmt;
@@ -10,14 +10,28 @@ use std::str::FromStr;
 /// The port that a URL without one means.
 const DEFAULT_PORT: u16 = 4222;
 
+/// One or more URLs, with commas between them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ServerUrls(pub(crate) Vec<ServerUrl>);
+
+impl FromStr for ServerUrls {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        text.split(',').map(|url| url.trim().parse()).collect::<Result<_, _>>().map(Self)
+    }
+}
+
 /// A parsed server URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServerUrl {
-    /// Whether the scheme is `tls://`.
+    /// Whether the scheme is `tls://` or `wss://`.
     pub(crate) tls: bool,
     /// The name that the server's certificate must be for.
     pub(crate) host: String,
     endpoint: Endpoint,
+    /// The path of a WebSocket URL, without its first `/`.
+    websocket_path: Option<String>,
     /// The credentials from the URL.
     pub(crate) credentials: Credentials,
 }
@@ -37,6 +51,10 @@ pub(crate) enum Credentials {
 }
 
 impl ServerUrl {
+    pub(crate) fn is_websocket(&self) -> bool {
+        self.websocket_path.is_some()
+    }
+
     /// The Unix socket, or the first address that the host's name stands for.
     ///
     /// # Errors
@@ -63,6 +81,7 @@ impl ServerUrl {
             tls: false,
             host: "localhost".into(),
             endpoint,
+            websocket_path: None,
             credentials: credentials(login)?,
         })
     }
@@ -72,20 +91,29 @@ impl FromStr for ServerUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (tls, rest) = match text.split_once("://") {
-            None => (false, text),
-            Some(("nats", rest)) => (false, rest),
-            Some(("tls", rest)) => (true, rest),
-            Some(("unix", rest)) => return Self::unix(rest),
-            Some((scheme, _)) => {
-                let spoken = "nats://, tls:// and unix://";
+        let (scheme, rest) = text.split_once("://").unwrap_or(("nats", text));
+        let (tls, websocket_port) = match scheme {
+            "nats" => (false, None),
+            "tls" => (true, None),
+            "ws" => (false, Some(80)),
+            "wss" => (true, Some(443)),
+            "unix" => return Self::unix(rest),
+            _ => {
+                let spoken = "nats://, tls://, ws://, wss:// and unix://";
                 return Err(format!("{scheme}:// is not spoken here, only {spoken}"));
             }
         };
-        let rest = rest.trim_end_matches('/');
+        let (rest, websocket_path) = match websocket_port {
+            None => (rest.trim_end_matches('/'), None),
+            Some(_) => {
+                let (rest, path) = rest.split_once('/').unwrap_or((rest, ""));
+                (rest, Some(path.to_owned()))
+            }
+        };
         let (login, host_port) = rest.rsplit_once('@').map_or((None, rest), |(l, p)| (Some(l), p));
-        let (host, port) = split_port(host_port)?;
-        Ok(Self { tls, host, endpoint: Endpoint::Port(port), credentials: credentials(login)? })
+        let (host, port) = split_port(host_port, websocket_port.unwrap_or(DEFAULT_PORT))?;
+        let (endpoint, credentials) = (Endpoint::Port(port), credentials(login)?);
+        Ok(Self { tls, host, endpoint, websocket_path, credentials })
     }
 }
 
@@ -100,7 +128,7 @@ fn credentials(login: Option<&str>) -> Result<Credentials, String> {
 }
 
 /// Splits `host:port`, `[v6]:port`, or either without a port.
-fn split_port(host_port: &str) -> Result<(String, u16), String> {
+fn split_port(host_port: &str, default: u16) -> Result<(String, u16), String> {
     let (host, port) = match host_port.strip_prefix('[') {
         Some(v6) => {
             let (host, after) = v6.split_once(']').ok_or("the address lacks a ]")?;
@@ -114,7 +142,7 @@ fn split_port(host_port: &str) -> Result<(String, u16), String> {
         return Err("the host is missing".into());
     }
     let port = match port {
-        None => DEFAULT_PORT,
+        None => default,
         Some(digits) => digits.parse().map_err(|_| format!("{digits:?} is not a port"))?,
     };
     Ok((host.into(), port))
@@ -136,13 +164,19 @@ fn unescape(text: &str) -> Result<String, String> {
 /// Without the credentials: this goes into reports.
 impl fmt::Display for ServerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.tls { "tls" } else { "nats" };
+        let scheme = match (self.is_websocket(), self.tls) {
+            (false, false) => "nats",
+            (false, true) => "tls",
+            (true, false) => "ws",
+            (true, true) => "wss",
+        };
         let host = &self.host;
         match &self.endpoint {
             Endpoint::Unix(path) => write!(f, "unix://{}", path.display()),
             Endpoint::Port(port) if host.contains(':') => write!(f, "{scheme}://[{host}]:{port}"),
             Endpoint::Port(port) => write!(f, "{scheme}://{host}:{port}"),
-        }
+        }?;
+        self.websocket_path.as_ref().map_or(Ok(()), |path| write!(f, "/{path}"))
     }
 }
 
@@ -171,13 +205,16 @@ mod tests {
         check("nats://a:p%40ss@h:1", "nats://h:1", password("a", "p@ss"));
         check("unix:///run/a@b.sock", "unix:///run/a@b.sock", Credentials::None);
         check("unix://a:b@/run/x", "unix:///run/x", password("a", "b"));
+        check("ws://h", "ws://h:80/", Credentials::None);
+        check("wss://a:b@h/nats/", "wss://h:443/nats/", password("a", "b"));
         check("tls://h", "tls://h:4222", Credentials::None);
         check("tls://a:b@[::1]:5", "tls://[::1]:5", password("a", "b"));
     }
 
     #[test]
     fn a_wrong_url_is_refused() {
-        for text in ["ws://h", "nats://", "nats://h:x", "nats://h:99999", "nats://[::1", "a%4@h"] {
+        for text in ["http://h", "nats://", "nats://h:x", "nats://h:99999", "nats://[::1", "a%4@h"]
+        {
             assert!(text.parse::<ServerUrl>().is_err(), "{text}");
         }
         for relative in ["unix://", "unix://x.sock", "unix://run/x.sock"] {

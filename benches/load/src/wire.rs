@@ -110,6 +110,12 @@ impl Inbox {
         self.start == self.end
     }
 
+    /// Takes all buffered bytes, unparsed.
+    pub(crate) fn take_all(&mut self) -> &[u8] {
+        let start = std::mem::replace(&mut self.start, self.end);
+        &self.bytes[start..self.end]
+    }
+
     /// Discards buffered data, for reuse with another connection.
     pub(crate) fn clear(&mut self) {
         self.start = 0;
@@ -268,6 +274,13 @@ impl Batch {
         whole * self.bytes.len() as u64 + rest_bytes as u64
     }
 
+    /// The whole messages in the first `wire_bytes` bytes that a publisher sends.
+    pub(crate) fn messages_in(&self, wire_bytes: u64) -> u64 {
+        let len = self.bytes.len() as u64;
+        let in_rest = self.ends.partition_point(|&end| end as u64 <= wire_bytes % len);
+        wire_bytes / len * self.ends.len() as u64 + in_rest as u64
+    }
+
     /// The end of a write that begins at `offset`. Longer writes would let publishers outrun the
     /// subscribers, which share their thread.
     pub(crate) fn write_end(&self, offset: usize) -> usize {
@@ -396,6 +409,7 @@ mod tests {
         assert_eq!(batch.wire_bytes(1), first);
         assert_eq!(batch.wire_bytes(3), batch.bytes.len() as u64);
         assert_eq!(batch.wire_bytes(7), 2 * batch.bytes.len() as u64 + first);
+        assert_eq!([0, 1].map(|less| batch.messages_in(batch.wire_bytes(7) - less)), [7, 6]);
         let end = usize::try_from(first).unwrap();
         assert_eq!([0, 1, end - 1, end].map(|at| batch.boundary(at)), [0, end, end, end]);
     }

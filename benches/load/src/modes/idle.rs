@@ -4,6 +4,7 @@ use super::{Bench, seconds};
 use crate::args::IdleArgs;
 use crate::client::{Client, Traffic, watch};
 use crate::error::Fault;
+use crate::interrupt;
 use crate::report::{Report, Run, show};
 use crate::sys::{self, Poller};
 
@@ -29,6 +30,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<Report, Fault> {
     let progress = bench.display.start("connecting", args.connections);
     let mut clients = Vec::new();
     for number in 0..args.connections {
+        interrupt::check()?;
         let mut client = Client::dial(&bench.server, "an idle connection", Traffic::Idle)?;
         client.subscribe_all((0..args.subs).map(|index| format!("idle.{number}-{index}")))?;
         clients.push(client);
@@ -41,16 +43,18 @@ pub(crate) fn run(args: &IdleArgs) -> Result<Report, Fault> {
 
     rest(&bench, "settling", args.settle, &mut poller, &mut clients)?;
     let cpu_before_ns = bench.processes.cpu_ns();
-    rest(&bench, "measuring", args.duration, &mut poller, &mut clients)?;
+    let began_ns = sys::now_ns();
+    report.fault = rest(&bench, "measuring", args.duration, &mut poller, &mut clients).err();
+    let measured_s = seconds(sys::now_ns() - began_ns);
     let mut run = Run::new("idle");
     run.add_count("connections", args.connections);
     if bench.processes.are_known() {
         let rss_kib = bench.processes.rss_kib();
         let grown_bytes = (rss_kib.saturating_sub(rss_before_kib) * 1024) as f64;
-        let cpu_s = seconds(bench.processes.cpu_ns() - cpu_before_ns);
+        let cpu_s = seconds(bench.processes.cpu_ns().saturating_sub(cpu_before_ns));
         run.add_count("server_rss_kib", rss_kib);
         run.add("bytes_each", grown_bytes / args.connections as f64);
-        run.add("idle_cpu_percent", cpu_s / seconds(args.duration) * 100.0);
+        run.add("idle_cpu_percent", cpu_s / measured_s * 100.0);
     }
     report.runs.push(run);
     Ok(report)
@@ -72,6 +76,7 @@ fn rest(
         if passed_ns >= length_ns {
             return Ok(());
         }
+        interrupt::check()?;
         let timeout_ns = WAIT_NS_MAX.min(length_ns - passed_ns);
         for ready in poller.wait(timeout_ns).map_err(Fault::os("epoll"))? {
             let client = &mut clients[ready.key];

@@ -10,25 +10,32 @@ pub(crate) mod throughput;
 pub(crate) mod workers;
 pub(crate) mod workloads;
 
-use crate::args::{PayloadArgs, PrintArgs, TargetArgs};
+use crate::args::{OutputArgs, PayloadArgs, PrintArgs, TargetArgs};
 use crate::client::{Client, Traffic};
 use crate::error::Fault;
+use crate::failover::Servers;
+use crate::interrupt;
+use crate::login::Login;
 use crate::progress::Display;
+use crate::recorder::{IntervalLog, Recorder};
 use crate::report::{Report, Run};
-use crate::server::Server;
 use crate::sys::{self, SECOND_NS};
 use crate::tls::Tls;
 use crate::usage::ServerProcesses;
+use std::rc::Rc;
 
 /// The pause between the last subscription and the first message, for the server to catch up.
 const SET_UP_PAUSE_NS: u64 = 300_000_000;
 
 /// The target of a run, its arguments checked and its CPU chosen.
 pub(crate) struct Bench {
-    pub(crate) server: Server,
+    pub(crate) server: Servers,
     pub(crate) processes: ServerProcesses,
     pub(crate) lost_after_ns: u64,
     pub(crate) display: Display,
+    tls: Tls,
+    login: Rc<Login>,
+    log: Option<Rc<IntervalLog>>,
 }
 
 impl Bench {
@@ -37,40 +44,60 @@ impl Bench {
     pub(crate) fn new(target: &TargetArgs, print: &PrintArgs) -> Result<Self, Fault> {
         sys::raise_descriptor_limit();
         let processes = ServerProcesses::new(&target.server_pid)?;
-        let server = Server::resolve(&target.server, Tls::new(&target.tls)?)?;
+        let (tls, login) = (Tls::new(&target.tls)?, Rc::new(Login::new(&target.login)?));
+        let server = Servers::resolve(&target.server, &tls, &login)?;
         let display = Display::new(print);
         if let Some(cpu) = target.cpu {
             sys::pin_to_cpu(cpu).map_err(Fault::os(format!("--cpu {cpu}")))?;
         }
-        Ok(Self { server, processes, lost_after_ns: target.lost_after, display })
+        interrupt::listen()?;
+        let lost_after_ns = target.lost_after;
+        Ok(Self { server, processes, lost_after_ns, display, tls, login, log: None })
+    }
+
+    /// For a mode that measures latencies.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new), and when the interval log cannot be created.
+    pub(crate) fn recording(target: &TargetArgs, output: &OutputArgs) -> Result<Self, Fault> {
+        let bench = Self::new(target, &output.print)?;
+        let log = output.hlog.as_deref().map(IntervalLog::create).transpose()?;
+        Ok(Self { log: log.map(Rc::new), ..bench })
+    }
+
+    /// A recorder whose first interval begins now.
+    pub(crate) fn recorder(&self, tag: &'static str) -> Recorder {
+        Recorder::new(self.log.as_ref(), tag)
     }
 
     /// The server that subscribers connect to.
-    pub(crate) fn subscribe_server(&self, payload: &PayloadArgs) -> Result<Server, Fault> {
+    pub(crate) fn subscribe_server(&self, payload: &PayloadArgs) -> Result<Servers, Fault> {
         match &payload.subscribe_server {
             None => Ok(self.server.clone()),
-            Some(url) => Server::resolve(url, self.server.tls.clone()),
+            Some(urls) => Servers::resolve(urls, &self.tls, &self.login),
         }
     }
 
     /// An empty report for the server of `client`. The URL scheme shows whether TLS is used.
     pub(crate) fn report(&self, mode: &'static str, client: &Client, load: String) -> Report {
-        let mut url = self.server.url.clone();
+        let mut url = self.server.current().url.clone();
         url.tls = client.is_secure();
         let (server, url) = (client.info.label.clone(), url.to_string());
-        Report { mode, server, url, load, runs: Vec::new(), fault: None }
+        Report { mode, server, url, load, runs: Vec::new(), fault: None, log: self.log.clone() }
     }
 }
 
 /// A session that subscribes to `subject`.
-pub(crate) fn subscriber(server: &Server, subject: &str) -> Result<Client, Fault> {
+pub(crate) fn subscriber(server: &Servers, subject: &str) -> Result<Client, Fault> {
+    interrupt::check()?;
     let mut client = Client::dial(server, "a subscriber", Traffic::Busy)?;
     client.subscribe(subject)?;
     Ok(client)
 }
 
 /// A session that will publish payloads of `payload`'s size.
-pub(crate) fn publisher(server: &Server, payload: &PayloadArgs) -> Result<Client, Fault> {
+pub(crate) fn publisher(server: &Servers, payload: &PayloadArgs) -> Result<Client, Fault> {
+    interrupt::check()?;
     let client = Client::dial(server, "a publisher", Traffic::Idle)?;
     let max = client.info.max_payload;
     if u64::from(payload.size) > max {
@@ -142,7 +169,7 @@ impl<'a> Meter<'a> {
     pub(crate) fn add_to(&self, run: &mut Run, counts: &[(&'static str, u64)]) {
         if self.processes.are_known() {
             let cpu_us = self.server_cpu_us();
-            for (key, count) in counts {
+            for (key, count) in counts.iter().filter(|(_, count)| *count > 0) {
                 run.add(key, cpu_us / *count as f64);
             }
             run.add_count("server_rss_kib", self.processes.rss_kib());

@@ -9,8 +9,11 @@
 use crate::args::Wait;
 use crate::client::{Client, PONG};
 use crate::error::Fault;
+use crate::failover::Failover;
+use crate::interrupt;
 use crate::latency::Latencies;
 use crate::progress::Progress;
+use crate::recorder::{Recorded, Recorder};
 use crate::sys::{self, Interest, Poller, SECOND_NS};
 use crate::variety::Variety;
 
@@ -78,39 +81,40 @@ impl Plan {
     }
 }
 
-/// A subscriber and its delivery counts.
+/// A subscriber and the order of its deliveries.
 pub(crate) struct Subscriber {
     pub(crate) client: Client,
-    got: u64,
     stamp: u64,
     disordered: u64,
 }
 
 impl Subscriber {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, got: 0, stamp: 0, disordered: 0 }
+        Self { client, stamp: 0, disordered: 0 }
     }
 
-    /// Reads once and records; returns how many messages came.
+    /// Reads once and records; adds the messages that came to `delivered`.
     #[inline]
-    fn receive(&mut self, recorded_from: u64, latencies: &mut Latencies) -> Result<u64, Fault> {
+    fn receive(
+        &mut self,
+        recorded_from: u64,
+        latencies: &mut Recorder,
+        delivered: &mut u64,
+    ) -> Result<(), Fault> {
         if !self.client.receive()? {
-            return Ok(0);
+            return Ok(());
         }
-        let before = self.got;
-        let Self { client, got, stamp, disordered } = self;
+        let Self { client, stamp, disordered } = self;
         client.take_messages(|message| {
             let sent = stamp_of(message.payload())?;
             *disordered += u64::from(sent <= *stamp);
             *stamp = sent;
-            *got += 1;
-            if sent >= recorded_from {
-                latencies.record(sys::now_ns().saturating_sub(sent));
-            }
+            *delivered += 1;
+            let now = sys::now_ns();
+            latencies.record(now, now.saturating_sub(sent), sent < recorded_from);
             Ok(())
         })?;
-        self.client.answer_pings()?;
-        Ok(self.got - before)
+        self.client.answer_pings()
     }
 }
 
@@ -212,20 +216,22 @@ pub(crate) struct Pace<'a> {
 pub(crate) struct Outcome {
     pub(crate) sent: u64,
     pub(crate) delivered: u64,
-    pub(crate) latencies: Latencies,
+    pub(crate) latencies: Recorded,
     pub(crate) send_lag: SendLag,
-    /// Messages lost or disordered.
+    pub(crate) failover: Failover,
+    /// Why the run ended early, or else messages lost or disordered.
     pub(crate) fault: Option<Fault>,
 }
 
 /// Publishes on schedule, and receives until all messages have arrived or the timeout expires.
 ///
 /// # Errors
-/// [`Fault::Disconnected`] if the server closes a connection. Losses are in the [`Outcome`].
+/// If epoll is unavailable. What goes wrong during the run is in the [`Outcome`].
 pub(crate) fn run(
     pace: &Pace<'_>,
     publisher: &mut Client,
     subscribers: &mut [Subscriber],
+    latencies: Recorder,
     progress: &Progress,
 ) -> Result<Outcome, Fault> {
     let mut poller = Poller::new().map_err(Fault::os("epoll"))?;
@@ -233,7 +239,6 @@ pub(crate) fn run(
         poller.add(client.socket(), key, Interest::Read).map_err(Fault::os("epoll"))
     };
     for (key, subscriber) in subscribers.iter_mut().enumerate() {
-        subscriber.got = 0;
         subscriber.disordered = 0;
         watch(&subscriber.client, key)?;
     }
@@ -249,11 +254,18 @@ pub(crate) fn run(
         delivered: 0,
         stamp: 0,
         ping_checked_ns: 0,
-        latencies: Latencies::new(),
+        reconnected_ns: 0,
+        latencies,
         send_lag: SendLag::new(plan.recorded_from_ns()),
+        failover: Failover::new(pace.lost_after_ns),
     };
-    open_loop.turn_until_done(&mut poller, progress)?;
-    Ok(open_loop.outcome())
+    loop {
+        let turned = open_loop.turn_until_done(&mut poller, progress);
+        let Err(fault) = turned else { return Ok(open_loop.outcome(None)) };
+        if let Err(fault) = open_loop.fail_over(&poller, fault) {
+            return Ok(open_loop.outcome(Some(fault)));
+        }
+    }
 }
 
 struct Loop<'a> {
@@ -269,11 +281,28 @@ struct Loop<'a> {
     /// The last stamp given.
     stamp: u64,
     ping_checked_ns: u64,
-    latencies: Latencies,
+    /// When the last failover ended. Messages that were due before have waited for it.
+    reconnected_ns: u64,
+    latencies: Recorder,
     send_lag: SendLag,
+    failover: Failover,
 }
 
 impl Loop<'_> {
+    /// Replaces the connection that `fault` has ended. The schedule goes on meanwhile.
+    fn fail_over(&mut self, poller: &Poller, fault: Fault) -> Result<(), Fault> {
+        let subscribers = self.subscribers.iter_mut().map(|subscriber| &mut subscriber.client);
+        let key =
+            self.failover.replace(subscribers.chain([&mut *self.publisher]), poller, fault)?;
+        if key == self.subscribers.len() {
+            // The old server may have taken any part of the burst, so it is not sent again.
+            self.burst = Burst::new(self.pace.subject, self.pace.body, self.pace.variety);
+        }
+        self.reconnected_ns = sys::now_ns();
+        self.send_lag.socket_full_at_ns = Some(self.reconnected_ns);
+        Ok(())
+    }
+
     fn turn_until_done(&mut self, poller: &mut Poller, progress: &Progress) -> Result<(), Fault> {
         let wanted = self.plan.count * self.subscribers.len() as u64;
         let give_up_ns = self.plan.end_ns() + self.pace.lost_after_ns;
@@ -282,6 +311,7 @@ impl Loop<'_> {
             if now > give_up_ns {
                 break;
             }
+            interrupt::check()?;
             self.publish_due(now)?;
             progress.set(self.sent);
             match self.pace.wait {
@@ -306,7 +336,7 @@ impl Loop<'_> {
             }
             self.send_lag.record(due, now);
             let counts_from = match self.pace.wait {
-                Wait::Sleep if !self.burst.blocked => now,
+                Wait::Sleep if !self.burst.blocked && due > self.reconnected_ns => now,
                 Wait::Sleep | Wait::Spin => due,
             };
             self.stamp = counts_from.max(self.stamp + 1);
@@ -338,7 +368,7 @@ impl Loop<'_> {
     fn receive_spinning(&mut self, poller: &mut Poller, now: u64) -> Result<(), Fault> {
         if let [only] = &mut *self.subscribers {
             let recorded_from = self.plan.recorded_from_ns();
-            self.delivered += only.receive(recorded_from, &mut self.latencies)?;
+            only.receive(recorded_from, &mut self.latencies, &mut self.delivered)?;
             if now - self.ping_checked_ns < PING_CHECK_NS {
                 return Ok(());
             }
@@ -352,7 +382,7 @@ impl Loop<'_> {
         for ready in poller.wait(timeout_ns).map_err(Fault::os("epoll"))? {
             match self.subscribers.get_mut(ready.key) {
                 Some(subscriber) => {
-                    self.delivered += subscriber.receive(recorded_from, &mut self.latencies)?;
+                    subscriber.receive(recorded_from, &mut self.latencies, &mut self.delivered)?;
                 }
                 None => {
                     self.publisher.receive()?;
@@ -363,18 +393,20 @@ impl Loop<'_> {
         Ok(())
     }
 
-    fn outcome(self) -> Outcome {
+    fn outcome(self, ended_by: Option<Fault>) -> Outcome {
         let wanted = self.plan.count * self.subscribers.len() as u64;
         let disordered: u64 = self.subscribers.iter().map(|one| one.disordered).sum();
-        let fault = if self.delivered < wanted {
+        let fault = if ended_by.is_some() {
+            ended_by
+        } else if self.delivered < wanted {
             Some(Fault::Lost { received: self.delivered, wanted })
         } else if disordered > 0 || self.delivered > wanted {
             Some(Fault::Disordered { messages: disordered.max(self.delivered - wanted) })
         } else {
             None
         };
-        let Self { sent, delivered, latencies, send_lag, .. } = self;
-        Outcome { sent, delivered, latencies, send_lag, fault }
+        let Self { sent, delivered, latencies, send_lag, failover, .. } = self;
+        Outcome { sent, delivered, latencies: latencies.finish(), send_lag, failover, fault }
     }
 }
 

@@ -3,19 +3,24 @@
 
 use super::{Bench, Meter, body, pause_after_set_up, publisher, subscriber};
 use crate::args::{PayloadArgs, RequestArgs, Wait};
-use crate::client::{Client, watch};
+use crate::client::{Client, refused, watch};
 use crate::error::Fault;
-use crate::latency::Latencies;
+use crate::failover::Failover;
+use crate::interrupt;
 use crate::report::{Report, Run};
 use crate::sys::{self, Poller};
 use crate::wire::encode_pub;
 
+/// How often a request is repeated after a failover. Until the responder's new subscription has
+/// reached the requester's server, that server may drop the request without a word.
+const REPEAT_NS: u64 = 100_000_000;
+
 /// Sends the requests one after the other, each with an inbox of its own.
 ///
 /// # Errors
-/// If a connection fails or the server closes one.
+/// If the run cannot start.
 pub(crate) fn run(args: &RequestArgs) -> Result<Report, Fault> {
-    let bench = Bench::new(&args.target, &args.output.print)?;
+    let bench = Bench::recording(&args.target, &args.output)?;
     let inbox = format!("_INBOX.load{}", std::process::id());
     let responder = subscriber(&bench.subscribe_server(&args.payload)?, &args.payload.subject)?;
     let requester = subscriber(&bench.server, &format!("{inbox}.*"))?;
@@ -30,24 +35,28 @@ pub(crate) fn run(args: &RequestArgs) -> Result<Report, Fault> {
     let poller = watch(&ends)?;
     let [responder, requester] = ends;
     let (inbox, body) = (inbox.into_bytes(), body(&args.payload));
-    let mut pair = Pair { responder, requester, poller, inbox, body, out: Vec::new() };
+    let failover = Failover::new(bench.lost_after_ns);
+    let mut pair = Pair { responder, requester, poller, inbox, body, out: Vec::new(), failover };
     let progress = bench.display.start("requests", args.count);
-    let (mut latencies, mut answered) = (Latencies::new(), 0);
+    let (mut latencies, mut answered) = (bench.recorder(""), 0);
     let meter = Meter::start(&bench.processes);
-    while answered < args.count && report.fault.is_none() {
-        match pair.round_trip(args, answered, bench.lost_after_ns)? {
-            None => report.fault = Some(Fault::Lost { received: answered, wanted: args.count }),
+    while answered < args.count {
+        match pair.round_trip(args, answered, bench.lost_after_ns) {
             // The first tenth warms up.
-            Some(ns) if answered >= args.count / 10 => latencies.record(ns),
-            Some(_) => {}
+            Ok((sent_ns, now)) => latencies.record(now, now - sent_ns, answered < args.count / 10),
+            Err(fault) => {
+                report.fault = Some(fault);
+                break;
+            }
         }
-        answered += u64::from(report.fault.is_none());
+        answered += 1;
         progress.set(answered);
     }
     let mut run = Run::new("request");
     run.add_count("answered", answered);
     run.add("requests_per_s", answered as f64 / meter.elapsed_s());
-    run.add_latencies(latencies);
+    run.add_latencies(latencies.finish());
+    pair.failover.add_to(&mut run);
     meter.add_to(&mut run, &[("cpu_per_request_us", answered)]);
     report.runs.push(run);
     Ok(report)
@@ -61,31 +70,64 @@ struct Pair {
     body: Vec<u8>,
     /// The encoding buffer for one request or reply.
     out: Vec<u8>,
+    failover: Failover,
 }
 
 impl Pair {
-    /// Sends one request. Returns its RTT in nanoseconds, or `None` on timeout.
+    /// Sends one request, again after a failover. Returns when it was first sent, and when its
+    /// response came.
     fn round_trip(
         &mut self,
         args: &RequestArgs,
         number: u64,
         lost_after_ns: u64,
-    ) -> Result<Option<u64>, Fault> {
+    ) -> Result<(u64, u64), Fault> {
         let reply = [&self.inbox[..], b".", number.to_string().as_bytes()].concat();
-        self.out.clear();
-        encode_pub(&mut self.out, args.payload.subject.as_bytes(), Some(&reply), &self.body);
+        self.encode(args, &reply);
         let sent_ns = sys::now_ns();
-        self.requester.send_all(&self.out)?;
+        let mut timeout_ns = lost_after_ns;
         loop {
-            if args.wait == Wait::Sleep {
-                self.poller.wait(lost_after_ns).map_err(Fault::os("epoll"))?.count();
-            }
-            self.respond()?;
-            if self.take_reply(&reply)? {
-                return Ok(Some(sys::now_ns() - sent_ns));
+            match self.attempt(args, &reply, timeout_ns) {
+                Ok(true) => return Ok((sent_ns, sys::now_ns())),
+                Ok(false) => {}
+                Err(fault) => {
+                    let ends = [&mut self.responder, &mut self.requester];
+                    self.failover.replace(ends, &self.poller, fault)?;
+                    timeout_ns = REPEAT_NS;
+                }
             }
             if sys::now_ns() - sent_ns > lost_after_ns {
-                return Ok(None);
+                return Err(Fault::Lost { received: number, wanted: args.count });
+            }
+            self.encode(args, &reply);
+        }
+    }
+
+    fn encode(&mut self, args: &RequestArgs, reply: &[u8]) {
+        self.out.clear();
+        encode_pub(&mut self.out, args.payload.subject.as_bytes(), Some(reply), &self.body);
+    }
+
+    /// Sends the encoded request. Returns whether its response came in time.
+    fn attempt(
+        &mut self,
+        args: &RequestArgs,
+        reply: &[u8],
+        timeout_ns: u64,
+    ) -> Result<bool, Fault> {
+        self.requester.send_all(&self.out)?;
+        let deadline = sys::now_ns() + timeout_ns;
+        loop {
+            interrupt::check()?;
+            if args.wait == Wait::Sleep {
+                self.poller.wait(timeout_ns.min(REPEAT_NS)).map_err(Fault::os("epoll"))?.count();
+            }
+            self.respond()?;
+            if self.take_reply(reply)? {
+                return Ok(true);
+            }
+            if sys::now_ns() > deadline {
+                return Ok(false);
             }
         }
     }
@@ -110,12 +152,15 @@ impl Pair {
             return Ok(false);
         }
         let mut replies = 0;
+        let has_repeated = self.failover.has_happened();
         self.requester.take_messages(|message| {
+            // A repeated request may get several responses, or find no responder yet.
+            if has_repeated {
+                replies |= u64::from(message.subject() == reply && !message.is_no_responders());
+                return Ok(());
+            }
             if message.is_no_responders() {
-                return Err(Fault::Disconnected {
-                    role: "a request".into(),
-                    why: "no responders".into(),
-                });
+                return Err(refused("a request", "no responders"));
             }
             replies += 1;
             if message.subject() == reply { Ok(()) } else { Err(Fault::Disordered { messages: 1 }) }

@@ -11,9 +11,9 @@ use crate::variety::Variety;
 /// Runs the load twice: alone, and beside the stalled subscriber.
 ///
 /// # Errors
-/// When there is no session, or the server closes the healthy subscriber or the publisher.
+/// If the first run cannot start.
 pub(crate) fn run(args: &StallArgs) -> Result<Report, Fault> {
-    let bench = Bench::new(&args.target, &args.output.print)?;
+    let bench = Bench::recording(&args.target, &args.output)?;
     let from = bench.subscribe_server(&args.payload)?;
     let subject = &args.payload.subject;
     let mut healthy = [Subscriber::new(subscriber(&from, subject)?)];
@@ -23,19 +23,23 @@ pub(crate) fn run(args: &StallArgs) -> Result<Report, Fault> {
 
     pause_after_set_up();
     let alone = phase(&bench, args, "alone", &mut publisher, &mut healthy)?;
-    let alone_p99_us = alone.latencies.percentile_us(99.0);
     push(&mut report, "alone", alone);
     if report.fault.is_some() {
         return Ok(report);
     }
-    let mut stalled = subscriber(&from, subject)?;
+    let mut stalled = match subscriber(&from, subject) {
+        Ok(stalled) => stalled,
+        Err(fault) => return report.end_with(fault),
+    };
     pause_after_set_up();
     let beside = phase(&bench, args, "beside", &mut publisher, &mut healthy)?;
-    let ratio = beside.latencies.percentile_us(99.0) / alone_p99_us;
     push(&mut report, "beside", beside);
     let was_disconnected = !stalled.is_connected();
+    let [alone_p99_us, beside_p99_us] = [0, 1].map(|index| report.runs[index].value("p99_us"));
     let last = report.runs.last_mut().expect("both runs were pushed");
-    last.add("p99_ratio", ratio);
+    if let Some((alone, beside)) = alone_p99_us.zip(beside_p99_us) {
+        last.add("p99_ratio", beside / alone);
+    }
     last.add("stalled_was_cut", f64::from(u8::from(was_disconnected)));
     Ok(report)
 }
@@ -58,7 +62,7 @@ fn phase(
     };
     let total = paced::Plan::new(0, args.rate, args.duration).count;
     let progress = bench.display.start(name, total);
-    paced::run(&pace, publisher, healthy, &progress)
+    paced::run(&pace, publisher, healthy, bench.recorder(""), &progress)
 }
 
 fn push(report: &mut Report, name: &str, found: Outcome) {
@@ -66,6 +70,7 @@ fn push(report: &mut Report, name: &str, found: Outcome) {
     run.add_count("sent", found.sent);
     run.add_count("delivered", found.delivered);
     run.add_latencies(found.latencies);
+    found.failover.add_to(&mut run);
     report.runs.push(run);
     report.fault = found.fault;
 }

@@ -4,10 +4,11 @@ use super::{Bench, Meter};
 use crate::args::StormArgs;
 use crate::client::{Client, Traffic};
 use crate::error::Fault;
-use crate::latency::Latencies;
+use crate::interrupt;
 use crate::progress::Progress;
+use crate::recorder::Recorder;
 use crate::report::{Report, Run, show};
-use crate::server::{Server, connect_fault};
+use crate::server::{Server, ServerInfo, connect_fault};
 use crate::stream::Stream;
 use crate::sys::{self, Interest, Poller, Ready, SECOND_NS};
 use crate::wire::{Event, Inbox};
@@ -21,35 +22,36 @@ const INBOX_BYTES: usize = 4 << 10;
 /// Keeps `at_once` connections in flight until `count` have completed or progress times out.
 ///
 /// # Errors
-/// If a connection fails or the server closes one.
+/// If the run cannot start.
 pub(crate) fn run(args: &StormArgs) -> Result<Report, Fault> {
-    let bench = Bench::new(&args.target, &args.output.print)?;
+    let bench = Bench::recording(&args.target, &args.output)?;
     let probe = Client::dial(&bench.server, "the first connection", Traffic::Idle)?;
     let load = format!("{} connections, {} at once", show(args.count as f64), args.at_once);
     let mut report = bench.report("storm", &probe, load);
-    let upgrades = bench.server.upgrades(&probe.info)?;
+    let server = bench.server.current();
+    let (upgrades, hello) = (server.upgrades(&probe.info)?, server.hello(&probe.info));
     drop(probe);
 
     let progress = bench.display.start("connecting", args.count);
     let mut storm = Storm {
         bench: &bench,
-        handshake: Handshake { server: &bench.server, hello: bench.server.hello(), upgrades },
+        handshake: Handshake { server, hello, upgrades },
         slots: Vec::new(),
         free: Vec::new(),
         begun: 0,
         done: 0,
-        latencies: Latencies::new(),
+        latencies: bench.recorder(""),
     };
     let meter = Meter::start(&bench.processes);
-    storm.run(args, &progress)?;
+    report.fault = storm.run(args, &progress).err();
     let mut run = Run::new("storm");
     run.add_count("connections", storm.done);
     run.add("connects_per_s", storm.done as f64 / meter.elapsed_s());
-    if storm.done < args.count {
+    if storm.done < args.count && report.fault.is_none() {
         report.fault = Some(Fault::Lost { received: storm.done, wanted: args.count });
     }
-    run.add_latencies(storm.latencies);
-    meter.add_to(&mut run, &[("cpu_per_connect_us", args.count)]);
+    run.add_latencies(storm.latencies.finish());
+    meter.add_to(&mut run, &[("cpu_per_connect_us", storm.done)]);
     run.add("load_busy", meter.load_busy());
     report.runs.push(run);
     Ok(report)
@@ -58,7 +60,7 @@ pub(crate) fn run(args: &StormArgs) -> Result<Report, Fault> {
 /// The handshake parameters, learned from a probe connection.
 struct Handshake<'a> {
     server: &'a Server,
-    /// CONNECT and PING.
+    /// CONNECT and PING, for a login that needs no INFO.
     hello: Vec<u8>,
     /// Whether INFO is awaited, and TLS follows it.
     upgrades: bool,
@@ -82,7 +84,7 @@ struct Storm<'a> {
     free: Vec<(usize, Inbox)>,
     begun: u64,
     done: u64,
-    latencies: Latencies,
+    latencies: Recorder,
 }
 
 impl Storm<'_> {
@@ -94,6 +96,7 @@ impl Storm<'_> {
         let began_ns = sys::now_ns();
         let (mut moved_ns, mut seen) = (began_ns, 0);
         while self.done < args.count {
+            interrupt::check()?;
             let wait_ns = self.begin_due(&poller, args, began_ns)?;
             let ready: Vec<Ready> = poller.wait(wait_ns).map_err(Fault::os("epoll"))?.collect();
             for ready in ready {
@@ -141,7 +144,7 @@ impl Storm<'_> {
     }
 
     fn begin(&self, poller: &Poller, key: usize, mut inbox: Inbox) -> Result<Slot, Fault> {
-        let server = &self.bench.server;
+        let server = self.handshake.server;
         let began_ns = sys::now_ns();
         let socket =
             server.address.begin_connect().map_err(|error| connect_fault(&server.url, error))?;
@@ -161,7 +164,8 @@ impl Storm<'_> {
             return slot.watch(poller, ready.key).map_err(Fault::os("epoll"));
         }
         self.done += 1;
-        self.latencies.record(sys::now_ns() - slot.began_ns);
+        let now = sys::now_ns();
+        self.latencies.record(now, now - slot.began_ns, false);
         // Deregister before closing, because the descriptor may be reused.
         poller.remove(slot.stream.socket()).map_err(Fault::os("epoll"))?;
         slot.close();
@@ -182,13 +186,14 @@ impl Slot {
         if let Some(error) = self.stream.socket().take_error().map_err(fault)? {
             return Err(fault(error));
         }
-        if handshake.server.tls.first {
-            handshake.server.secure(&mut self.stream, &self.inbox)?;
+        handshake.server.begin(&mut self.stream, &self.inbox)?;
+        if handshake.upgrades || handshake.server.needs_info() {
+            return Ok(());
         }
-        if handshake.upgrades { Ok(()) } else { self.send_connect(handshake) }
+        self.send_connect(&handshake.hello)
     }
 
-    fn send_connect(&mut self, Handshake { hello, .. }: &Handshake<'_>) -> Result<(), Fault> {
+    fn send_connect(&mut self, hello: &[u8]) -> Result<(), Fault> {
         self.sent_connect = true;
         match self.stream.send(hello) {
             Ok(sent) if sent == hello.len() => Ok(()),
@@ -206,9 +211,14 @@ impl Slot {
             match event {
                 Event::Pong => return Ok(true),
                 Event::Error(text) => return Err(disconnected(text.into())),
-                Event::Info(_) if !self.sent_connect => {
-                    handshake.server.secure(&mut self.stream, &self.inbox)?;
-                    self.send_connect(handshake)?;
+                Event::Info(json) if !self.sent_connect => {
+                    let Handshake { server, hello, upgrades } = handshake;
+                    let info = server.needs_info().then(|| ServerInfo::parse(json)).transpose()?;
+                    if *upgrades {
+                        server.secure(&mut self.stream, &self.inbox)?;
+                    }
+                    let signed = info.map(|info| server.hello(&info));
+                    self.send_connect(signed.as_ref().unwrap_or(hello))?;
                 }
                 Event::Info(_) | Event::Ping | Event::Message(_) => {}
             }

@@ -5,6 +5,7 @@ use super::{Bench, Meter, body, describe, pause_after_set_up, publisher, subscri
 use crate::args::ThroughputArgs;
 use crate::client::{Client, PONG};
 use crate::error::Fault;
+use crate::interrupt;
 use crate::progress::Progress;
 use crate::report::{Report, Run};
 use crate::sys::{self, Interest, Poller};
@@ -17,7 +18,7 @@ const WAIT_NS_MAX: u64 = 1_000_000_000;
 /// Sends all messages and waits for all deliveries, unless progress times out.
 ///
 /// # Errors
-/// If a connection fails or the server closes one.
+/// If the run cannot start.
 pub(crate) fn run(mode: &'static str, args: &ThroughputArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.print)?;
     let (subjects, filter) = subjects(&args.payload.subject, args.subjects);
@@ -44,22 +45,26 @@ pub(crate) fn run(mode: &'static str, args: &ThroughputArgs) -> Result<Report, F
     let progress = bench.display.start(mode, wanted);
     let mut flow = Flow { subscribers, publishers, batch: &batch, delivered: 0 };
     let meter = Meter::start(&bench.processes);
-    flow.run(wanted, bench.lost_after_ns, &progress)?;
+    let ended_by = flow.run(wanted, bench.lost_after_ns, &progress).err();
     let (elapsed_s, busy) = (meter.elapsed_s(), meter.load_busy());
-    report.fault = flow.fault(args.count, wanted);
-    report.runs.push(figures(mode, args, flow.delivered, elapsed_s));
+    report.fault = ended_by.or_else(|| flow.fault(args.count, wanted));
+    let sent_by = |(publisher, number): (&Publisher, u32)| {
+        batch.messages_in(batch.wire_bytes(share(args.count, args.pubs, number)) - publisher.left)
+    };
+    let sent = flow.publishers.iter().zip(0..).map(sent_by).sum();
+    report.runs.push(figures(mode, args, sent, flow.delivered, elapsed_s));
     let run = report.runs.last_mut().expect("it was pushed just now");
-    let counts = [("cpu_per_message_us", args.count), ("cpu_per_delivery_us", flow.delivered)];
+    let counts = [("cpu_per_message_us", sent), ("cpu_per_delivery_us", flow.delivered)];
     meter.add_to(run, &counts);
     run.add("load_busy", busy);
     Ok(report)
 }
 
-fn figures(mode: &str, args: &ThroughputArgs, delivered: u64, elapsed_s: f64) -> Run {
+fn figures(mode: &str, args: &ThroughputArgs, sent: u64, delivered: u64, elapsed_s: f64) -> Run {
     let mut run = Run::new(mode);
-    run.add_count("sent", args.count);
+    run.add_count("sent", sent);
     run.add_count("delivered", delivered);
-    run.add("in_per_s", args.count as f64 / elapsed_s);
+    run.add("in_per_s", sent as f64 / elapsed_s);
     run.add("out_per_s", delivered as f64 / elapsed_s);
     if !Variety::from(&args.variety).sizes {
         let bytes = delivered as f64 * f64::from(args.payload.size);
@@ -148,6 +153,7 @@ impl Flow<'_> {
         let mut sending = self.publishers.len();
         let (mut moved_ns, mut seen) = (sys::now_ns(), 0);
         while self.delivered < wanted || sending > 0 {
+            interrupt::check()?;
             let mut stopped = Vec::new();
             for ready in poller.wait(WAIT_NS_MAX).map_err(Fault::os("epoll"))? {
                 stopped.extend(self.on_ready(ready)?);

@@ -5,7 +5,7 @@ use super::{Bench, pause_after_set_up, subscriber};
 use crate::args::WorkersArgs;
 use crate::client::{Client, watch};
 use crate::error::Fault;
-use crate::latency::Latencies;
+use crate::interrupt;
 use crate::report::{Report, Run, show};
 use crate::sys::{self, SECOND_NS};
 use crate::wire::encode_pub;
@@ -14,16 +14,23 @@ use std::collections::VecDeque;
 /// Runs the three conditions, each with new connections and its own subject.
 ///
 /// # Errors
-/// If a connection fails, or a response is wrong.
+/// If the first run cannot start.
 pub(crate) fn run(args: &WorkersArgs) -> Result<Report, Fault> {
-    let bench = Bench::new(&args.target, &args.output.print)?;
+    let bench = Bench::recording(&args.target, &args.output)?;
     let WorkersArgs { responders, work, slowdown, rate, .. } = *args;
     let millis = show(work as f64 / 1e6);
     let load = format!("{responders} responders of {millis} ms, {} requests/s", show(rate));
     let mut report = bench.report("workers", &subscriber(&bench.server, "load.probe")?, load);
     let slow = work * u64::from(slowdown);
     for (name, first) in [("healthy", Some(work)), ("frozen", None), ("slow", Some(slow))] {
-        report.runs.push(measure(&bench, args, name, first)?);
+        let (run, fault) = match measure(&bench, args, name, first) {
+            Ok(done) => done,
+            Err(fault) => return report.end_with(fault),
+        };
+        report.runs.push(run);
+        if let Some(fault) = fault {
+            return report.end_with(fault);
+        }
     }
     Ok(report)
 }
@@ -67,7 +74,7 @@ fn measure(
     args: &WorkersArgs,
     name: &str,
     first: Option<u64>,
-) -> Result<Run, Fault> {
+) -> Result<(Run, Option<Fault>), Fault> {
     let subject = format!("load.workers.{}.{name}", std::process::id());
     let inbox = format!("_INBOX.{subject}");
     let mut clients = Vec::new();
@@ -87,7 +94,10 @@ fn measure(
     let mut results = vec![None; due.len()];
     let mut sent = 0;
     let mut answered = 0;
-    while answered < due.len() && sys::now_ns() < end {
+    // Nothing is excluded as warm-up: the time to notice a bad member is part of the result.
+    let mut latencies = bench.recorder("");
+    let mut turn = || -> Result<bool, Fault> {
+        interrupt::check()?;
         for ready in poller.wait(0).map_err(Fault::os("epoll"))? {
             clients[ready.key].receive()?;
         }
@@ -103,7 +113,9 @@ fn measure(
                 Some(number) if is_awaited(number) && response.payload() == b"done" => number,
                 _ => return Err(Fault::Unexpected("a response is wrong or repeated".into())),
             };
-            results[number] = Some(sys::now_ns() - due[number]);
+            let now = sys::now_ns();
+            results[number] = Some(now - due[number]);
+            latencies.record(now, args.timeout.min(now - due[number]), false);
             answered += 1;
             Ok(())
         })?;
@@ -116,23 +128,33 @@ fn measure(
             sent += 1;
             progress.set(sent as u64);
         }
-    }
+        Ok(answered < due.len() && sys::now_ns() < end)
+    };
+    let fault = loop {
+        match turn() {
+            Ok(true) => {}
+            done => break done.err(),
+        }
+    };
 
-    // Nothing is excluded as warm-up: the time to notice a bad member is part of the result.
-    let mut latencies = Latencies::new();
+    // In a run that has ended early, the last requests have not timed out yet.
+    let now = sys::now_ns();
     let mut timeouts = 0;
-    for result in results {
-        let latency = result.filter(|latency| *latency < args.timeout);
-        timeouts += u64::from(latency.is_none());
-        latencies.record(latency.unwrap_or(args.timeout));
+    for (result, due_ns) in results.iter().zip(&due) {
+        let has_timed_out = result.unwrap_or_else(|| now.saturating_sub(*due_ns)) >= args.timeout;
+        timeouts += u64::from(has_timed_out);
+        if has_timed_out && result.is_none() {
+            latencies.record(now, args.timeout, false);
+        }
     }
-    let percent = |count: u64| 100.0 * count as f64 / due.len() as f64;
+    let requests = if fault.is_some() { sent.max(1) } else { due.len() };
+    let percent = |count: u64| 100.0 * count as f64 / requests as f64;
     let mut run = Run::new(name);
     run.add_count("sent", sent as u64);
     run.add("timeouts_percent", percent(timeouts));
     run.add("first_member_percent", percent(responders[0].received));
-    run.add_latencies(latencies);
-    Ok(run)
+    run.add_latencies(latencies.finish());
+    Ok((run, fault))
 }
 
 /// When each request is due; at least one.

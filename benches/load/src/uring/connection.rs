@@ -2,7 +2,9 @@
 
 use crate::client::{Client, PONG};
 use crate::error::Fault;
+use crate::failover::Origin;
 use crate::stream::Session;
+use crate::websocket::WebSocket;
 use crate::wire::Inbox;
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -14,7 +16,8 @@ use tokio_uring::net::TcpStream;
 pub(super) struct Connection {
     socket: TcpStream,
     tls: Option<RefCell<Session>>,
-    role: &'static str,
+    websocket: Option<RefCell<Box<WebSocket>>>,
+    pub(super) origin: Origin,
     output: RefCell<Vec<u8>>,
     /// The buffer of the last write, kept for its capacity.
     spare: Cell<Vec<u8>>,
@@ -28,14 +31,15 @@ impl Connection {
         while client.take_pong() {
             output.extend_from_slice(PONG);
         }
-        let (stream, inbox, role) = client.into_parts();
-        let (socket, tls) = stream.into_parts();
+        let (stream, inbox, origin) = client.into_parts();
+        let (socket, tls, websocket) = stream.into_parts();
         // Older kernels fail a read on a non-blocking socket instead of waiting for data.
         socket.set_nonblocking(false).map_err(Fault::os("O_NONBLOCK"))?;
         let connection = Self {
             socket: TcpStream::from_std(socket),
             tls: tls.map(RefCell::new),
-            role,
+            websocket: websocket.map(RefCell::new),
+            origin,
             output: RefCell::new(output),
             spare: Cell::default(),
             writing: Cell::new(false),
@@ -65,6 +69,12 @@ impl Connection {
     async fn flush(&self) -> io::Result<()> {
         while !self.output.borrow().is_empty() {
             let mut bytes = self.output.replace(self.spare.take());
+            if let Some(websocket) = &self.websocket {
+                let mut websocket = websocket.borrow_mut();
+                websocket.seal(&bytes)?;
+                bytes.clear();
+                std::mem::swap(&mut bytes, &mut websocket.output);
+            }
             if let Some(tls) = &self.tls {
                 bytes = tls.borrow_mut().seal(&bytes)?;
             }
@@ -90,16 +100,26 @@ impl Connection {
         if bytes.is_empty() {
             return Err(self.disconnected("closed without an error message"));
         }
-        match &self.tls {
-            None => inbox.extend(bytes),
-            Some(tls) => {
-                tls.borrow_mut().open(bytes, inbox).map_err(|error| self.disconnected(error))?;
-            }
-        }
+        self.open(bytes, inbox).map_err(|error| self.disconnected(error))?;
         Ok(buffer)
     }
 
-    pub(super) fn disconnected(&self, why: impl ToString) -> Fault {
-        Fault::Disconnected { role: self.role.into(), why: why.to_string() }
+    fn open(&self, bytes: &[u8], inbox: &mut Inbox) -> io::Result<()> {
+        let Some(websocket) = &self.websocket else { return self.decrypt(bytes, inbox) };
+        let mut websocket = websocket.borrow_mut();
+        self.decrypt(bytes, &mut websocket.input)?;
+        websocket.open(inbox).map(|_| ())
+    }
+
+    fn decrypt(&self, bytes: &[u8], inbox: &mut Inbox) -> io::Result<()> {
+        match &self.tls {
+            None => inbox.extend(bytes),
+            Some(tls) => _ = tls.borrow_mut().open(bytes, inbox)?,
+        }
+        Ok(())
+    }
+
+    fn disconnected(&self, why: impl ToString) -> Fault {
+        Fault::Disconnected { role: self.origin.role.into(), why: why.to_string() }
     }
 }

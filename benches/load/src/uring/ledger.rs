@@ -4,8 +4,10 @@
 
 use super::Outcome;
 use crate::error::Fault;
+use crate::failover::Failover;
 use crate::latency::Latencies;
 use crate::modes::paced::Plan;
+use crate::recorder::Recorder;
 use std::collections::VecDeque;
 
 /// The time from which an operation's latency and timeout count.
@@ -26,13 +28,12 @@ pub(super) struct Ledger {
     /// completes.
     window: VecDeque<Option<u64>>,
     completed: u64,
-    latencies: Vec<Latencies>,
+    latencies: Vec<Recorder>,
     send_lag: Latencies,
 }
 
 impl Ledger {
-    pub(super) fn new(plan: Plan, counts_from: CountsFrom, kinds: usize) -> Self {
-        let (latencies, send_lag) = (vec![Latencies::new(); kinds], Latencies::new());
+    pub(super) fn new(plan: Plan, counts_from: CountsFrom, latencies: Vec<Recorder>) -> Self {
         Self {
             plan,
             counts_from,
@@ -40,8 +41,12 @@ impl Ledger {
             window: VecDeque::new(),
             completed: 0,
             latencies,
-            send_lag,
+            send_lag: Latencies::new(),
         }
+    }
+
+    pub(super) fn start_at(&mut self, start_ns: u64) {
+        self.plan = self.plan.starting_at(start_ns);
     }
 
     /// Starts the next operation, if it is due and the window is below `in_flight_max`.
@@ -71,14 +76,26 @@ impl Ledger {
         let since_ns = index.and_then(|index| self.window.get_mut(index)?.take());
         let since_ns = since_ns.ok_or(Fault::Disordered { messages: 1 })?;
         self.completed += 1;
-        if self.is_recorded(number) {
-            self.latencies[kind].record(now_ns.saturating_sub(since_ns));
+        let is_warm_up = !self.is_recorded(number);
+        self.latencies[kind].record(now_ns, now_ns.saturating_sub(since_ns), is_warm_up);
+        self.raise_floor();
+        Ok(())
+    }
+
+    /// Gives up the oldest incomplete operation, so that the run can go on without it.
+    pub(super) fn abandon_oldest(&mut self) {
+        if let Some(oldest) = self.window.front_mut() {
+            *oldest = None;
         }
+        self.raise_floor();
+    }
+
+    #[inline]
+    fn raise_floor(&mut self) {
         while self.window.front() == Some(&None) {
             self.window.pop_front();
             self.floor += 1;
         }
-        Ok(())
     }
 
     /// # Errors
@@ -91,17 +108,22 @@ impl Ledger {
         Ok(())
     }
 
+    /// Whether every operation has completed or was abandoned.
     pub(super) fn is_complete(&self) -> bool {
-        self.completed == self.plan.count
+        self.floor == self.plan.count
     }
 
     pub(super) fn completed(&self) -> u64 {
         self.completed
     }
 
-    pub(super) fn outcome(&self, fault: Option<Fault>) -> Outcome {
-        let (latencies, send_lag) = (self.latencies.clone(), self.send_lag.clone());
-        Outcome { sent: self.sent(), completed: self.completed, latencies, send_lag, fault }
+    /// Ends the recording. Without another `fault`, abandoned operations are the run's fault.
+    pub(super) fn take_outcome(&mut self, failover: Failover, fault: Option<Fault>) -> Outcome {
+        let latencies = self.latencies.drain(..).map(Recorder::finish).collect();
+        let (sent, completed, wanted) = (self.sent(), self.completed, self.plan.count);
+        let lost = (completed < wanted).then_some(Fault::Lost { received: completed, wanted });
+        let (send_lag, fault) = (self.send_lag.clone(), fault.or(lost));
+        Outcome { sent, completed, latencies, send_lag, failover, fault }
     }
 
     fn sent(&self) -> u64 {
@@ -122,7 +144,7 @@ mod tests {
 
     /// 100 operations, one per millisecond.
     fn ledger() -> Ledger {
-        Ledger::new(Plan::new(0, 1000.0, 100 * MS), CountsFrom::Due, 1)
+        Ledger::new(Plan::new(0, 1000.0, 100 * MS), CountsFrom::Due, vec![Recorder::new(None, "")])
     }
 
     fn start_due(ledger: &mut Ledger, now_ns: u64, in_flight_max: usize) -> Vec<u64> {
@@ -145,15 +167,16 @@ mod tests {
         while let Some(number) = ledger.poll_due(100 * MS, 1) {
             ledger.complete(number, 0, 100 * MS).unwrap();
         }
-        let outcome = ledger.outcome(None);
-        assert_eq!((outcome.completed, outcome.latencies[0].len()), (100, 90));
-        let median_ms = outcome.latencies[0].percentile_us(50.0) / 1e3;
+        let outcome = ledger.take_outcome(Failover::new(0), None);
+        assert_eq!((outcome.completed, outcome.latencies[0].latencies.len()), (100, 90));
+        let median_ms = outcome.latencies[0].latencies.percentile_us(50.0) / 1e3;
         assert!((44.0..47.0).contains(&median_ms), "{median_ms}");
     }
 
     #[test]
     fn a_closed_loop_counts_from_the_start_of_each_operation() {
-        let mut ledger = Ledger::new(Plan::at_once(100), CountsFrom::Start, 1);
+        let mut ledger =
+            Ledger::new(Plan::at_once(100), CountsFrom::Start, vec![Recorder::new(None, "")]);
         for number in 0..100 {
             assert_eq!(start_due(&mut ledger, number * MS, 1), [number]);
             assert!(ledger.check_overdue((number + 1) * MS, MS).is_ok());
@@ -161,7 +184,9 @@ mod tests {
             ledger.complete(number, 0, (number + 1) * MS).unwrap();
         }
         assert!(ledger.is_complete());
-        assert!(ledger.outcome(None).latencies[0].max_us() < 1002.0);
+        assert!(
+            ledger.take_outcome(Failover::new(0), None).latencies[0].latencies.max_us() < 1002.0
+        );
     }
 
     #[test]
@@ -187,6 +212,10 @@ mod tests {
         assert!(!ledger.is_complete());
         assert!(ledger.check_overdue(207 * MS, 200 * MS).is_ok());
         let fault = ledger.check_overdue(208 * MS, 200 * MS).unwrap_err();
+        assert!(matches!(fault, Fault::Lost { received: 99, wanted: 100 }), "{fault}");
+        ledger.abandon_oldest();
+        assert!(ledger.is_complete());
+        let fault = ledger.take_outcome(Failover::new(0), None).fault.unwrap();
         assert!(matches!(fault, Fault::Lost { received: 99, wanted: 100 }), "{fault}");
     }
 }

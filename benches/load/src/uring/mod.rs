@@ -6,21 +6,28 @@
 //! flight, and one system call submits the I/O of all connections.
 //!
 //! [`Schedule::in_flight`] closes the loop, for measuring the cost of operations at full speed.
+//!
+//! A run on a list of servers is there to measure a failover, so a failed operation does not end
+//! it. The failure is reported after the last operation.
 
 mod connection;
 mod ledger;
 
 use crate::args::Wait;
-use crate::client::{Client, PONG};
+use crate::client::{Client, PONG, refused};
 use crate::error::Fault;
+use crate::failover::Failover;
+use crate::interrupt;
 use crate::latency::Latencies;
 use crate::modes::paced::Plan;
 use crate::progress::Progress;
+use crate::recorder::{Recorded, Recorder};
 use crate::sys;
 use crate::wire::{Event, Inbox, Message};
 use connection::Connection;
 use ledger::{CountsFrom, Ledger};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -47,6 +54,11 @@ pub(crate) trait Workload {
     /// The index of an operation's kind in [`kinds`](Self::kinds).
     fn kind(&self, _number: u64) -> usize {
         0
+    }
+
+    /// Whether the workload can go on over new connections with the same subscriptions.
+    fn can_fail_over(&self) -> bool {
+        true
     }
 
     /// The connection that starts an operation.
@@ -95,9 +107,10 @@ pub(crate) struct Outcome {
     pub(crate) sent: u64,
     pub(crate) completed: u64,
     /// One histogram per kind of operation.
-    pub(crate) latencies: Vec<Latencies>,
+    pub(crate) latencies: Vec<Recorded>,
     /// How late operations started. If it is near the latency, the generator was the bottleneck.
     pub(crate) send_lag: Latencies,
+    pub(crate) failover: Failover,
     pub(crate) fault: Option<Fault>,
 }
 
@@ -135,29 +148,45 @@ impl Driver {
         workload: Rc<RefCell<dyn Workload>>,
         clients: Vec<Client>,
         schedule: Schedule,
+        recorders: Vec<Recorder>,
         progress: &Progress,
     ) -> Result<Outcome, Fault> {
         let adopted: Result<Vec<_>, _> = clients.into_iter().map(Connection::adopt).collect();
         let (connections, inboxes): (Vec<_>, Vec<_>) = adopted?.into_iter().unzip();
-        let kinds = workload.borrow().kinds().len();
+        let goes_on = workload.borrow().can_fail_over()
+            && connections.iter().any(|connection| connection.origin.servers.can_fail_over());
         let counts_from =
             if schedule.in_flight.is_some() { CountsFrom::Start } else { CountsFrom::Due };
-        let ledger = RefCell::new(Ledger::new(schedule.plan, counts_from, kinds));
-        let run = Rc::new(Run { workload, connections, ledger, fault: RefCell::new(None) });
+        let ledger = RefCell::new(Ledger::new(schedule.plan, counts_from, recorders));
+        let run = Rc::new(Run {
+            workload,
+            connections: connections.into_iter().map(RefCell::new).collect(),
+            ledger,
+            fault: RefCell::new(None),
+            failover: Cell::new(Failover::new(schedule.lost_after_ns)),
+            goes_on,
+            first_failure: RefCell::new(None),
+        });
         self.runtime.block_on(async {
             for (index, inbox) in inboxes.into_iter().enumerate() {
                 let run = Rc::clone(&run);
                 tokio_uring::spawn(async move {
-                    let Err(fault) = run.receive(index, inbox).await;
+                    let Err(fault) = run.serve(index, inbox).await;
                     run.fault.borrow_mut().get_or_insert(fault);
                 });
             }
             // Tasks run in order, so all reads are in flight before the schedule starts.
             let _ = tokio_uring::spawn(poll_ring()).await;
-            let plan = schedule.plan.starting_at(sys::now_ns());
-            run.ledger.replace(Ledger::new(plan, counts_from, kinds));
+            run.ledger.borrow_mut().start_at(sys::now_ns());
             let fault = run.pace(schedule, progress).await.err();
-            Ok(run.ledger.borrow().outcome(fault))
+            let mut outcome = run.ledger.borrow_mut().take_outcome(run.failover.get(), fault);
+            outcome.fault = match (outcome.fault, run.first_failure.take()) {
+                (Some(lost @ Fault::Lost { .. }), Some(first)) => {
+                    Some(Fault::Unexpected(format!("{lost}; the first failure: {first}")))
+                }
+                (fault, first) => fault.or(first),
+            };
+            Ok(outcome)
         })
     }
 }
@@ -165,10 +194,15 @@ impl Driver {
 /// The state that the tasks of a run share. No borrow is held across an `await`.
 struct Run {
     workload: Rc<RefCell<dyn Workload>>,
-    connections: Vec<Rc<Connection>>,
+    connections: Vec<RefCell<Rc<Connection>>>,
     ledger: RefCell<Ledger>,
     /// The first failure of a receiving task.
     fault: RefCell<Option<Fault>>,
+    failover: Cell<Failover>,
+    /// Whether the run outlasts lost connections and failed operations.
+    goes_on: bool,
+    /// The first wrong response of a run that has gone on.
+    first_failure: RefCell<Option<Fault>>,
 }
 
 impl Run {
@@ -185,13 +219,19 @@ impl Run {
                 Wait::Sleep => tokio::time::sleep(TICK).await,
             }
             self.fault.take().map_or(Ok(()), Err)?;
-            let ledger = self.ledger.borrow();
-            ledger.check_overdue(sys::now_ns(), schedule.lost_after_ns)?;
+            interrupt::check()?;
+            let mut ledger = self.ledger.borrow_mut();
+            while let Err(lost) = ledger.check_overdue(sys::now_ns(), schedule.lost_after_ns) {
+                if !self.goes_on {
+                    return Err(lost);
+                }
+                ledger.abandon_oldest();
+            }
             progress.set(ledger.completed());
         }
         // The last acknowledgements must reach the server before its counts are verified.
         let deadline = sys::now_ns() + schedule.lost_after_ns;
-        while self.connections.iter().any(|connection| connection.is_writing())
+        while self.connections.iter().any(|connection| connection.borrow().is_writing())
             && sys::now_ns() < deadline
         {
             poll_ring().await?;
@@ -204,17 +244,36 @@ impl Run {
         let now_ns = sys::now_ns();
         for _ in 0..BURST_MAX {
             let Some(number) = ledger.poll_due(now_ns, in_flight_max) else { break };
-            let connection = &self.connections[workload.sender(number)];
+            let connection = self.connections[workload.sender(number)].borrow();
             connection.send(|out| workload.encode(number, out));
+        }
+    }
+
+    /// Receives on a connection, and on those that replace it. A reconnect blocks the runtime, so
+    /// the operations that are due meanwhile start late, which counts as their latency.
+    async fn serve(&self, index: usize, mut inbox: Inbox) -> Result<Infallible, Fault> {
+        loop {
+            let connection = Rc::clone(&self.connections[index].borrow());
+            let Err(fault) = self.receive(index, &connection, inbox).await;
+            // If no server took one connection, each of the others would wait just as long.
+            if !self.goes_on || self.fault.borrow().is_some() {
+                return Err(fault);
+            }
+            let mut failover = self.failover.get();
+            let client = failover.reconnect(&connection.origin, fault)?;
+            self.failover.set(failover);
+            let (connection, unparsed) = Connection::adopt(client)?;
+            self.connections[index].replace(connection);
+            inbox = unparsed;
         }
     }
 
     async fn receive(
         &self,
         index: usize,
+        connection: &Rc<Connection>,
         mut inbox: Inbox,
-    ) -> Result<std::convert::Infallible, Fault> {
-        let connection = &self.connections[index];
+    ) -> Result<Infallible, Fault> {
         let mut buffer = Vec::with_capacity(READ_BYTES);
         loop {
             connection.send(|out| self.handle_input(index, &mut inbox, out))?;
@@ -233,13 +292,22 @@ impl Run {
         while let Some(event) = inbox.next()? {
             match event {
                 Event::Message(message) => {
-                    if let Some(number) = workload.handle(index, &message, out)? {
-                        ledger.complete(number, workload.kind(number), now_ns)?;
+                    let handled = workload.handle(index, &message, out).and_then(|number| {
+                        let Some(number) = number else { return Ok(()) };
+                        ledger.complete(number, workload.kind(number), now_ns)
+                    });
+                    match handled {
+                        Err(fault) if self.goes_on => {
+                            self.first_failure.borrow_mut().get_or_insert(fault);
+                        }
+                        handled => handled?,
                     }
                 }
                 Event::Ping => out.extend_from_slice(PONG),
                 Event::Pong | Event::Info(_) => {}
-                Event::Error(text) => return Err(self.connections[index].disconnected(text)),
+                Event::Error(text) => {
+                    return Err(refused(self.connections[index].borrow().origin.role, text));
+                }
             }
         }
         Ok(())

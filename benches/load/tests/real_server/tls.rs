@@ -3,6 +3,7 @@
 use crate::listener;
 use crate::server::{Server, check, check_fails, load, runs, tempfile};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use ringmesh_test_support::ports::Port;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -121,6 +122,30 @@ fn every_mode_runs_with_handshake_first_and_mutual_tls() {
     let [cert, key] = authority.issue("client");
     let shown = ["--tls-cert", &cert, "--tls-key", &key, "--tls-first"];
     check_every_mode(&server, &[&["--tls-ca", &authority.file], &shown[..]].concat());
+}
+
+#[test]
+fn every_mode_runs_over_websocket() {
+    let authority = Authority::new();
+    let [cert, key] = authority.issue("127.0.0.1");
+    let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, timeout: 10 }}");
+    for (scheme, security, options) in
+        [("ws", "no_tls: true", &[][..]), ("wss", &tls, &["--tls-ca", &authority.file])]
+    {
+        let port = Port::reserve();
+        let address = port.address();
+        let config = format!(
+            "max_pending: 16MB, max_payload: 64KB\n\
+             websocket {{ listen: {address:?}, handshake_timeout: \"10s\", {security} }}"
+        );
+        let config = write(&authority.directory, "websocket.conf", &config);
+        let Some(mut server) = Server::start(&["-c", &config]) else { return };
+        let not_websocket = server.url.replace("nats://", "ws://");
+        check_fails(&["request", "-s", &not_websocket], 2, "use the server's WebSocket port");
+        server.url = format!("{scheme}://{address}/");
+        assert_eq!(url_of_report(&server.url, options), server.url);
+        check_every_mode(&server, options);
+    }
 }
 
 /// Runs a few requests and returns the URL of the report; the run must end well.

@@ -5,6 +5,7 @@ use super::jetstream::{Stream, describe};
 use super::{Payload, unexpected, unique_token};
 use crate::args::BacklogArgs;
 use crate::error::Fault;
+use crate::interrupt;
 use crate::modes::{Bench, Meter, body, pause_after_set_up, publisher, subscriber};
 use crate::report::{Report, Run, show};
 use crate::wire::encode_pub;
@@ -12,7 +13,7 @@ use crate::wire::encode_pub;
 /// Fills a stream, and measures only the reading.
 ///
 /// # Errors
-/// If JetStream is unavailable, a connection fails, or a message is missing or out of order.
+/// If the run cannot start.
 pub(crate) fn run(args: &BacklogArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.print)?;
     let storage = describe(&args.payload, &args.stream);
@@ -29,10 +30,12 @@ pub(crate) fn run(args: &BacklogArgs) -> Result<Report, Fault> {
     let progress = bench.display.start("reading", total);
     let meter = Meter::start(&bench.processes);
     let mut out = Vec::new();
-    for pass in 0..args.passes {
+    let mut completed = 0;
+    let read = (0..args.passes).try_for_each(|pass| {
         let consumer = format!("pass{pass}");
         let next_subject = stream.create_consumer(&consumer, 1)?;
         for first in (0..args.count).step_by(args.batch as usize) {
+            interrupt::check()?;
             let end = args.count.min(first + u64::from(args.batch));
             let request = format!(r#"{{"batch":{}}}"#, end - first);
             let reply = Some(inbox.as_bytes());
@@ -50,16 +53,18 @@ pub(crate) fn run(args: &BacklogArgs) -> Result<Report, Fault> {
                     Ok(())
                 })?;
             }
-            progress.set(pass * args.count + end);
+            completed = pass * args.count + end;
+            progress.set(completed);
         }
         reader.send_all(&out)?;
         out.clear();
-        stream.verify_consumer(&consumer, args.count)?;
-    }
+        stream.verify_consumer(&consumer, args.count)
+    });
+    report.fault = read.err();
     let mut run = Run::new("js-backlog");
-    run.add_count("completed", total);
-    run.add("completed_per_s", total as f64 / meter.elapsed_s());
-    meter.add_to(&mut run, &[("cpu_per_message_us", total)]);
+    run.add_count("completed", completed);
+    run.add("completed_per_s", completed as f64 / meter.elapsed_s());
+    meter.add_to(&mut run, &[("cpu_per_message_us", completed)]);
     run.add("load_busy", meter.load_busy());
     report.runs.push(run);
     Ok(report)

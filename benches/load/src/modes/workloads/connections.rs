@@ -59,10 +59,12 @@ impl Workload for Peers {
         if message.subject() != self.subjects[self.sender(number)].as_bytes() {
             return Err(unexpected(message));
         }
-        if number != self.expected[connection] {
+        // After a gap the run may go on. The ledger reports what is missing as lost.
+        let skipped = number.checked_sub(self.expected[connection]);
+        if skipped.is_none_or(|skipped| skipped % u64::from(self.connections) != 0) {
             return Err(Fault::Disordered { messages: 1 });
         }
-        self.expected[connection] += u64::from(self.connections);
+        self.expected[connection] = number + u64::from(self.connections);
         Ok(Some(number))
     }
 }

@@ -4,11 +4,13 @@ use super::{Payload, unexpected, unique_token};
 use crate::args::{PayloadArgs, Storage, StreamArgs, WorkloadArgs};
 use crate::client::{Client, Traffic};
 use crate::error::Fault;
+use crate::failover::Servers;
+use crate::interrupt;
 use crate::modes::Bench;
-use crate::server::Server;
 use crate::sys::{self, SECOND_NS};
 use crate::wire::{Message, encode_pub};
 use serde_json::{Value, json};
+use std::io::Write as _;
 
 /// The interval between polls of a count that has not been reached.
 const POLL_NS: u64 = 10_000_000;
@@ -22,7 +24,7 @@ const FILL_BYTES_MAX: usize = 1 << 20;
 /// A stream of this run. Dropping it deletes the stream and its consumers.
 pub(super) struct Stream {
     pub(super) name: String,
-    server: Server,
+    server: Servers,
     lost_after_ns: u64,
 }
 
@@ -74,6 +76,7 @@ impl Stream {
         let mut out = Vec::new();
         let window = (FILL_BYTES_MAX / payload.0.len()).clamp(1, FILL_MESSAGES_MAX);
         for first in (0..count).step_by(window) {
+            interrupt::check()?;
             let numbers = (first..count).take(window);
             out.clear();
             for number in numbers.clone() {
@@ -146,9 +149,12 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // Best effort: the server may be the reason why the run ended.
-        if let Ok(mut api) = self.api() {
-            let _ = api.request(&format!("STREAM.DELETE.{}", self.name), &Value::Null);
+        // The server may be the reason why the run ended.
+        let endpoint = format!("STREAM.DELETE.{}", self.name);
+        if let Err(fault) = self.api().and_then(|mut api| api.request(&endpoint, &Value::Null)) {
+            let warning = format!("cannot delete the stream {}: {fault}", self.name);
+            // With standard error gone there is nowhere left to warn.
+            _ = writeln!(std::io::stderr(), "ringmesh-load: warning: {warning}");
         }
     }
 }
@@ -160,7 +166,7 @@ struct Api {
 }
 
 impl Api {
-    fn dial(server: &Server) -> Result<Self, Fault> {
+    fn dial(server: &Servers) -> Result<Self, Fault> {
         let inbox = format!("_INBOX.{}", unique_token());
         let mut client = Client::dial(server, "a JetStream API client", Traffic::Busy)?;
         client.subscribe(&inbox)?;

@@ -14,8 +14,9 @@ use super::{Bench, Meter, body, pause_after_set_up, publisher};
 use crate::args::{Wait, WorkloadArgs};
 use crate::client::{Client, Traffic};
 use crate::error::Fault;
+use crate::failover::Servers;
+use crate::interrupt;
 use crate::report::{Report, Run, show};
-use crate::server::Server;
 use crate::sys;
 use crate::uring::{Driver, Outcome, Schedule, Workload};
 use crate::wire::Message;
@@ -48,11 +49,14 @@ fn sweep<W: Workload + 'static>(
     if let Some(count) = args.in_flight {
         load = format!("{load}, {} in flight, {}", show(count as f64), args.wait.describe());
     }
-    let bench = Bench::new(&args.target, &args.output.print)?;
+    let bench = Bench::recording(&args.target, &args.output)?;
     let mut report = bench.report(mode, &publisher(&bench.server, &args.payload)?, load);
     for &rate in &args.rate.0 {
         let driver = Driver::new(connections)?;
-        let (workload, clients) = set_up(&bench)?;
+        let (workload, clients) = match set_up(&bench) {
+            Ok(ready) => ready,
+            Err(fault) => return report.end_with(fault),
+        };
         let kinds = workload.kinds();
         let workload = Rc::new(RefCell::new(workload));
         pause_after_set_up();
@@ -72,8 +76,10 @@ fn sweep<W: Workload + 'static>(
         };
         let progress = bench.display.start(&name, plan.count);
         let meter = Meter::start(&bench.processes);
-        let Outcome { sent, completed, latencies, send_lag, fault } =
-            driver.run(workload.clone(), clients, schedule, &progress)?;
+        let tag = |kind: &&'static str| if kinds.len() > 1 { *kind } else { "" };
+        let recorders = kinds.iter().map(|kind| bench.recorder(tag(kind))).collect();
+        let Outcome { sent, completed, latencies, send_lag, failover, fault } =
+            driver.run(workload.clone(), clients, schedule, recorders, &progress)?;
         let elapsed_s = meter.elapsed_s();
         for (kind, latencies) in kinds.iter().zip(latencies) {
             // Counts and CPU time cover all kinds.
@@ -85,6 +91,7 @@ fn sweep<W: Workload + 'static>(
             if args.in_flight.is_none() {
                 run.add("send_lag_p99_us", send_lag.percentile_us(99.0));
             }
+            failover.add_to(&mut run);
             meter.add_to(&mut run, &[(cpu_key, completed)]);
             report.runs.push(run);
         }
@@ -102,7 +109,8 @@ fn unique_token() -> String {
 }
 
 /// A connection with one subscription. `subject` may be followed by a queue group.
-fn dial(server: &Server, role: &'static str, subject: &str) -> Result<Client, Fault> {
+fn dial(server: &Servers, role: &'static str, subject: &str) -> Result<Client, Fault> {
+    interrupt::check()?;
     let mut client = Client::dial(server, role, Traffic::Idle)?;
     client.subscribe(subject)?;
     Ok(client)
@@ -148,7 +156,7 @@ struct Requesters {
 
 impl Requesters {
     /// The clients must come first among the run's connections.
-    fn dial(server: &Server, count: u32) -> Result<(Self, Vec<Client>), Fault> {
+    fn dial(server: &Servers, count: u32) -> Result<(Self, Vec<Client>), Fault> {
         let prefix = format!("_INBOX.{}", unique_token());
         let dial = |index| dial(server, "a requester", &format!("{prefix}.{index}.*"));
         let clients = (0..count).map(dial).collect::<Result<_, _>>()?;

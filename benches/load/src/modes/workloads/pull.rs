@@ -81,6 +81,11 @@ impl Worker {
 }
 
 impl Workload for Pull {
+    /// A new leader forgets the pull requests, and the workers have no heartbeats to notice that.
+    fn can_fail_over(&self) -> bool {
+        false
+    }
+
     fn sender(&self, number: u64) -> usize {
         self.publishers.sender(number)
     }
