@@ -14,7 +14,7 @@ runs:
     - shell: bash
       run: |
         sudo apt-get update
-        sudo apt-get install -y --no-install-recommends prometheus promtool xfsprogs
+        sudo apt-get install -y --no-install-recommends prometheus promtool xfsprogs btrfs-progs
         scripts/tools python
         scripts/tools cli
         scripts/tools oldest

@@ -6,7 +6,7 @@ use std::mem::ManuallyDrop;
 use std::num::NonZero;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::io::{ReadWriteFlags, preadv2};
@@ -266,7 +266,7 @@ fn open(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {
 }
 
 fn create_empty(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {
-    fs::create_dir_all(parent(path))?;
+    create_private_directories(parent(path))?;
     let file = options(access).create(true).truncate(true).open(path)?;
     Ok((advised(file, access), 0))
 }
@@ -284,8 +284,13 @@ fn create_directory(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     create_directory(parent(directory))?;
-    fs::create_dir_all(directory)?;
+    create_private_directories(directory)?;
     sync_directory(parent(directory))
+}
+
+/// Creates the missing directories of `path`, which other users cannot list.
+fn create_private_directories(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 fn options(access: Access) -> fs::OpenOptions {

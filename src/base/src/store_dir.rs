@@ -6,7 +6,8 @@
 //! go back.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 /// The directory of JetStream below a `store_dir`.
@@ -22,6 +23,8 @@ pub const CONVERTED: &str = "$G/ringmesh";
 /// A file in [`CONVERTED`] that lists the nats-server stores that were converted. Each line has a
 /// store's fingerprint, and also its path unless that store is in the same `store_dir`.
 pub const SOURCES: &str = "imported-from";
+/// The mode of a store's directories.
+pub const PRIVATE: u32 = 0o700;
 
 /// The directory of JetStream for a configured `store_dir`. That is `<store_dir>/jetstream`, unless
 /// that has no files and `store_dir` itself holds a store of Ringmesh or nats-server.
@@ -93,6 +96,15 @@ pub fn refuse_misplaced(directory: &Path) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Creates the missing directories of `path`, which only their owner can enter. The names, sizes and
+/// times of a store's files would tell other users of the host what its clients do.
+///
+/// # Errors
+/// If a directory cannot be created.
+pub fn create_private(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(PRIVATE).create(path)
 }
 
 /// The bytes of the files below a directory.

@@ -19,7 +19,7 @@ use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, STORAGE_M
 use super::quotas::{Permit, Resource, metadata_size};
 use super::refusals;
 use super::shortage::{self, Refusal, Shortage};
-use super::stream::config::Storage;
+use super::stream::config::{Retention, Storage};
 use super::stream::log::MessageLog;
 use super::stream::messages::index_bytes;
 
@@ -181,6 +181,7 @@ impl MessageLog {
     pub(crate) fn check_disk(&self, core: &Core, size: u64) -> Result<(), ApiError> {
         match &core.health {
             _ if !self.messages.is_durable() => Ok(()),
+            _ if self.is_read_only => Err(STORAGE_MAX),
             // The disk of a replica that the quorum needs is full.
             Health::Ok | Health::Congested if self.commits.is_full => Err(STORAGE_MAX),
             Health::Ok | Health::Congested if size <= core.message_bytes_max => Ok(()),
@@ -323,6 +324,14 @@ pub(crate) fn resize_consumer(
     old: Option<&ConsumerConfig>,
     new: Option<&ConsumerConfig>,
 ) -> Result<(), ApiError> {
+    if log.is_read_only {
+        // A client may ask for its consumer again, or for a new one that only reads.
+        let only_reads = |new: &ConsumerConfig| {
+            !new.is_persisted_in(core, log) && log.config.retention == Retention::Limits
+        };
+        let is_harmless = old == new || (old.is_none() && new.is_some_and(only_reads));
+        return if is_harmless { Ok(()) } else { Err(STORAGE_MAX) };
+    }
     if core.health != Health::Full || !log.messages.is_durable() {
         return Ok(());
     }

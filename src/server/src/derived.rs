@@ -407,13 +407,20 @@ pub(super) fn jetstream(
 }
 
 /// The default storage limit: 75 % of free space plus the store's current size.
+///
+/// If another program has filled the disk, that limit would be below what is stored already, and
+/// would outlast the shortage. So the limit on a full disk is 75 % of its size.
 fn default_max_storage(store_dir: &str) -> u64 {
     // The last ancestor of a relative path is empty, and stands for the working directory.
     let path = Path::new(".").join(store_dir);
     let path = path.ancestors().find(|path| path.exists());
-    let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
-    let used = disk_usage(&home(Path::new(store_dir)));
-    free.map_or(u64::MAX, |free| (free + used) / 4 * 3)
+    let Some(disk) = path.and_then(|path| statvfs(path).ok()) else { return u64::MAX };
+    let usable = if disk.f_bavail < disk.f_blocks / 100 {
+        disk.f_blocks * disk.f_frsize
+    } else {
+        disk.f_bavail * disk.f_frsize + disk_usage(&home(Path::new(store_dir)))
+    };
+    usable / 4 * 3
 }
 
 /// Derives the route options of the shards.

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use ringmesh_base::store_dir::home;
+use ringmesh_base::store_dir::{create_private, home};
 use ringmesh_config::{LeafRemote, Options, RemoteCredentials};
 use sha2::{Digest, Sha256};
 
@@ -101,7 +101,7 @@ impl Bindings {
         if stored == self.confirmed && !self.is_unsaved {
             return Ok(());
         }
-        fs::create_dir_all(directory)?;
+        create_private(directory)?;
         // One failure must not keep the other revocations from being persisted.
         let mut results = Vec::new();
         for key in stored.difference(&self.confirmed) {

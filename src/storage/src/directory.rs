@@ -31,7 +31,7 @@ use crate::frame::{Codec, FILE_HEADER, FileKind};
 use crate::io::{Fs, Io, IoBound};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
-use crate::{Options, PartitionId, conversion, segments};
+use crate::{Options, PartitionId, completeness, conversion, segments};
 
 const SHARDS: &str = "shards";
 const LAYOUT: &str = "layout-";
@@ -46,6 +46,8 @@ pub struct Directory {
     pub(crate) options: Options,
     pub(crate) codec: Codec,
     layout: Layout,
+    /// An operator has accepted the loss of whatever the store lacks.
+    pub(crate) accepts_missing_data: bool,
     /// What recovery found while it moved partitions between shards.
     pub(crate) damage: Vec<Error>,
     pub(crate) stalled_stores: crate::store::StalledStores,
@@ -89,6 +91,8 @@ impl Directory {
         let fs = Fs::new(disk.clone());
         let found = read_layout(&fs, &options.directory)?;
         let mut directory = Self::new(disk, options, found);
+        directory.accepts_missing_data =
+            completeness::has_consent(&fs, &directory.options.directory)?;
         if found.is_none() {
             directory.check_unused(&fs)?;
             directory.create(&fs)?;
@@ -103,6 +107,9 @@ impl Directory {
             directory.reshard(&fs, shards)?;
             directory.remove_other_generations(&fs)?;
         }
+        if directory.accepts_missing_data {
+            completeness::consume_consent(&fs, &directory.options.directory)?;
+        }
         Ok(directory)
     }
 
@@ -114,6 +121,7 @@ impl Directory {
             options,
             codec,
             layout,
+            accepts_missing_data: false,
             damage: Vec::new(),
             stalled_stores: Arc::default(),
             io_bound: IoBound::default(),
@@ -177,6 +185,9 @@ impl Directory {
             }
         }
         let mut recovered = wal::recover(fs, &self.options, &manifest)?;
+        if self.options.refuses_missing_data && !self.accepts_missing_data {
+            completeness::check(fs, &self.options, &recovered)?;
+        }
         // The shard is still unencrypted, although the store now has a key. Prepare its logs for
         // the encrypted WAL that the caller will write.
         if manifest.predates_key() {

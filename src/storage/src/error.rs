@@ -17,6 +17,19 @@ pub enum Error {
         /// What is wrong.
         reason: String,
     },
+    /// The store lacks a file or a part of a file, and nobody has accepted that.
+    #[error(
+        "the store is incomplete, as a copy of a running server's store can be: {cause}. Restore \
+         a backup, or copy the store again while its server is stopped. To start without what is \
+         missing, create the empty file {}; `ringmesh store verify` lists the losses",
+        consent.display()
+    )]
+    Incomplete {
+        /// The first thing that is missing.
+        cause: Box<Self>,
+        /// The file with which an operator accepts the loss.
+        consent: PathBuf,
+    },
     /// A file operation failed.
     #[error("{}: cannot {operation}: {errno}", path.display())]
     Io {

@@ -53,6 +53,7 @@
 //! | `manifest` | the last checkpoint of each partition, in two copies |
 //! | `cow_map` | the copy-on-write map that a table shares with its checkpoints and snapshots |
 //! | `directory` | the directory layout, and changes of the shard count |
+//! | `completeness` | the refusal of a store that lacks files, such as a copy of a running one |
 //! | `frame` | checksums, encryption and file headers |
 //! | `gather` | byte strings in pieces, with which WAL blocks and Raft frames share an entry |
 //! | `conversion` | the first start of an unencrypted store with a key |
@@ -77,6 +78,7 @@
 #![cfg_attr(not(test), warn(clippy::let_underscore_must_use, clippy::unused_result_ok))]
 
 mod checkpoint;
+mod completeness;
 mod conversion;
 mod cow_map;
 mod directory;

@@ -844,7 +844,7 @@ fn choose(loaded: &[Result<Loaded, Unusable>; 2]) -> Result<usize> {
     for unusable in loaded.iter().filter_map(|result| result.as_ref().err()) {
         match unusable {
             Unusable::Vacant(path) => tracing::warn!(
-                "{}: this copy of the manifest is vacant, as after a full disk",
+                "{}: this copy of the manifest is empty or outdated, as after a full disk",
                 path.display()
             ),
             Unusable::Failed(

@@ -19,6 +19,10 @@ pub struct Options {
     pub seed: u64,
     /// Encryption at rest.
     pub encryption: Option<Encryption>,
+    /// Whether a store that lacks files or parts of them fails to open with
+    /// [`Error::Incomplete`](crate::Error::Incomplete), until an operator accepts that. Otherwise
+    /// what is missing counts as corrupt, for a caller that can fetch it from other replicas.
+    pub refuses_missing_data: bool,
     /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub wal_access: Access,
     /// The longest time that an [unsynced entry](crate::Partition::append_unsynced) stays
@@ -94,6 +98,7 @@ impl Options {
             directory,
             seed,
             encryption: None,
+            refuses_missing_data: false,
             wal_access: Access::Direct,
             sync_interval: None,
             wal_file_bytes_min: 256 << 10,

@@ -119,7 +119,12 @@ impl Machine {
 
     fn recover(&mut self, now: Time) -> Result<Vec<SealedStore>, ringmesh_storage::Error> {
         let tiny = ringmesh_storage::Options::tiny(STORE.into(), self.rng.any());
-        let options = ringmesh_storage::Options { sync_interval: self.sync_interval, ..tiny };
+        // No crash may leave a store that looks incomplete.
+        let options = ringmesh_storage::Options {
+            sync_interval: self.sync_interval,
+            refuses_missing_data: !self.faults.is_corrupt,
+            ..tiny
+        };
         if !self.faults.is_corrupt {
             self.verify(&options);
         }

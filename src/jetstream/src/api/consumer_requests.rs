@@ -60,7 +60,8 @@ impl Streams {
         };
         let Some(reply) = &request.message.reply else { return };
         if op == JsOp::ConsumerReset {
-            let result = reset(handle, request, bus);
+            let result = self.check_room(op, request);
+            let result = result.and_then(|()| reset(self.consumer_handle(request), request, bus));
             return self.finish_request(op, request, result, bus);
         }
         let block = &request.message.body[..request.message.header_len as usize];

@@ -35,7 +35,7 @@ use self::handle::{ConsumerHandle, ReadHandle, StreamHandle};
 use super::backup::{restore, snapshot};
 use super::bus::{Destination, MessageBus};
 use super::core::Core;
-use super::error::{API_LEVEL, ApiError, NOT_ENABLED, UNAVAILABLE};
+use super::error::{API_LEVEL, ApiError, NOT_ENABLED, STORAGE_MAX, UNAVAILABLE};
 use super::json::{self, is_default};
 use super::operation::GatedBus;
 use super::refusals;
@@ -366,6 +366,7 @@ impl Streams {
     /// without a handler here get `UNAVAILABLE`, but the node decides those and does not forward
     /// them.
     fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
+        self.check_room(op, request)?;
         match op.changes() {
             None => read(op, self.read_handle(request), request, bus),
             Some(Object::Consumer) => {
@@ -374,6 +375,24 @@ impl Streams {
             Some(Object::Stream) => change_stream(op, self.stream_handle(request), request, bus),
             Some(Object::Cluster) => Err(UNAVAILABLE),
         }
+    }
+
+    /// Refuses a request whose effect a stream would discard, because its disk has no room.
+    fn check_room(&self, op: JsOp, request: &Request<'_>) -> Result<(), ApiError> {
+        let slot = self.find(request.message.account, request.stream());
+        let stream = slot.map(|slot| &self.streams[slot as usize]);
+        let Some(stream) = stream.filter(|stream| stream.log.is_read_only) else { return Ok(()) };
+        let consumer = stream.consumers.slot_of(request.consumer());
+        let is_refused = match op {
+            JsOp::StreamPurge | JsOp::MessageDelete => true,
+            // `resize_consumer` decides on these, once their configuration is known.
+            JsOp::ConsumerCreate | JsOp::DurableCreate => false,
+            _ => {
+                op.changes() == Some(Object::Consumer)
+                    && consumer.is_some_and(|slot| stream.consumers[slot].awaits_room(&stream.log))
+            }
+        };
+        if is_refused { Err(STORAGE_MAX) } else { Ok(()) }
     }
 
     /// Responds to a request that the node has decided, with its audit advisory.

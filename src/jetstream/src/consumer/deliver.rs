@@ -117,7 +117,9 @@ impl Consumer {
         }
         self.check_binding(core, bus, log.account, log.slot);
         self.drop_abandoned_pulls(core);
-        let is_due = !self.is_paused(core.date()) && self.pace.delay_end(core.now).is_none();
+        let is_due = !self.is_paused(core.date())
+            && self.pace.delay_end(core.now).is_none()
+            && !self.awaits_room(log);
         // A failed disk records no acknowledgement. If a consumer that orders by key carried on, a
         // restart would deliver an acknowledged message again, after later messages of its key.
         let has_failed = log.has_failed(core);
@@ -159,7 +161,7 @@ impl Consumer {
         if log.config.num_replicas > 1 {
             self.record_skipped(core);
         }
-        if self.state.available() == 0 || self.is_paused(core.date()) {
+        if self.state.available() == 0 || self.is_paused(core.date()) || self.awaits_room(log) {
             self.pulls.end_drained(core, bus, (log.account, &mut self.window));
         }
         self.arm(core, log.slot);

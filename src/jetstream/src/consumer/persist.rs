@@ -30,6 +30,7 @@ use crate::codec::{self, InvalidState};
 use crate::core::Core;
 use crate::json::Stamp;
 use crate::quotas::Resource;
+use crate::stream::config::Retention;
 use crate::stream::log::MessageLog;
 use crate::stream::table::Key;
 use crate::time::nanos;
@@ -161,9 +162,13 @@ impl ConsumerConfig {
         // disk, so a new ordered consumer is then kept only in memory.
         let is_writable =
             matches!(core.health, Health::Ok | Health::Congested) && !log.commits.is_full;
-        log.is_persisted
-            && self.is_persisted(core.options.is_replicated)
-            && (is_writable || !self.is_ordered())
+        // Without room for any change, the same goes for every ephemeral consumer.
+        let is_in_memory = if log.is_read_only {
+            self.durable_name.is_empty()
+        } else {
+            !is_writable && self.is_ordered()
+        };
+        log.is_persisted && self.is_persisted(core.options.is_replicated) && !is_in_memory
     }
 }
 
@@ -219,6 +224,13 @@ impl Consumer {
         self.persistence = Some(Persistence { pages, changes, ..persistence });
         self.unpersist_ordered_if_failed(core, log);
         Ok(())
+    }
+
+    /// Whether the consumer must wait until its disk has room. Its progress would be discarded, so
+    /// its workers would get every message again, and the messages that it removes would return.
+    pub(crate) fn awaits_room(&self, log: &MessageLog) -> bool {
+        log.is_read_only
+            && (self.persistence.is_some() || log.config.retention != Retention::Limits)
     }
 
     /// Stops persisting an ordered consumer if the disk of the only replica has failed. Its next

@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use ringmesh_base::store_dir::{CONVERTED, SOURCES, STORE, disk_usage, home};
+use ringmesh_base::store_dir::{CONVERTED, SOURCES, STORE, create_private, disk_usage, home};
 use rustix::fs::{FlockOperation, flock, statvfs};
 
 use super::layout::{Layout, is_absence};
@@ -42,7 +42,7 @@ pub(super) struct Staging {
 
 impl Staging {
     pub(super) fn lock(target: &Path) -> Result<Self> {
-        let file = fs::create_dir_all(target).and_then(|()| File::open(target));
+        let file = create_private(target).and_then(|()| File::open(target));
         let file = file.map_err(Error::io(target))?;
         // Fail only if another process has the lock. Some network file systems cannot lock
         // directories at all.
@@ -63,7 +63,7 @@ impl Staging {
             return Ok(());
         }
         self.discard();
-        fs::create_dir_all(&self.path).map_err(Error::io(&self.path))?;
+        create_private(&self.path).map_err(Error::io(&self.path))?;
         write_durably(&marker, fingerprint)
     }
 

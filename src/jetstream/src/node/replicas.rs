@@ -92,7 +92,13 @@ impl Replicas {
         }
         stop_reader(group, ctx, bus);
         let is_replicated = ctx.node.hosted(group).is_some_and(|hosted| hosted.replicas.len() > 1);
-        let role = if is_replicated { Role::ReplicatedLeader } else { Role::Leader };
+        let role = if ctx.node.awaits_room(group) {
+            Role::ReadOnlyLeader
+        } else if is_replicated {
+            Role::ReplicatedLeader
+        } else {
+            Role::Leader
+        };
         let error = start(group, role, ctx, bus).err();
         if let Some(error) = &error {
             warn_offline(group, error, ctx);

@@ -133,8 +133,8 @@ impl MessageLog {
     /// Changes up to this change id may be revealed.
     pub(crate) fn visible_change_id(&self) -> ChangeId {
         match self.config.persist_mode {
-            PersistMode::Default => self.messages.committed_change_id(),
-            PersistMode::Async => ChangeId(u64::MAX),
+            PersistMode::Default if !self.is_read_only => self.messages.committed_change_id(),
+            PersistMode::Default | PersistMode::Async => ChangeId(u64::MAX),
         }
     }
 
@@ -354,9 +354,10 @@ impl MessageLog {
         number
     }
 
-    /// Whether nothing will commit any more, because the disk has failed.
+    /// Whether nothing will commit any more, because the disk has failed or has no room.
     pub(crate) fn has_failed(&self, core: &Core) -> bool {
-        matches!(core.health, Health::Failed(_)) && self.messages.is_durable()
+        self.is_read_only
+            || (matches!(core.health, Health::Failed(_)) && self.messages.is_durable())
     }
 
     /// Whether the stream must accept no further change until some of its changes have committed.

@@ -180,6 +180,10 @@ impl Stream {
         let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
             return send_no_responders(core, bus, self.log.account, message);
         };
+        // The acknowledgement would be discarded, so it must not be confirmed.
+        if self.consumers[slot].awaits_room(&self.log) {
+            return;
+        }
         let applied = self.consumers[slot].on_ack(core, bus, &self.log, ack, message);
         let Some(Applied { acked, pull, redelivered_up_to }) = applied else { return };
         self.on_acked(core, acked);
@@ -219,7 +223,9 @@ impl Stream {
         slot: u32,
         message: &Delivered,
     ) {
-        if let Some(acked) = self.consumers[slot].on_flow_message(core, message) {
+        if !self.consumers[slot].awaits_room(&self.log)
+            && let Some(acked) = self.consumers[slot].on_flow_message(core, message)
+        {
             self.on_acked(core, acked);
             self.serve(slot, core, bus);
         }

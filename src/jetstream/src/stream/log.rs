@@ -59,6 +59,10 @@ pub(crate) struct MessageLog {
     pub(crate) is_persisted: bool,
     /// True on a follower that has opened the stream only to answer direct gets.
     pub(crate) is_reader: bool,
+    /// True if the disk has no room for any change. Requests for changes are refused. What the
+    /// stream changes by itself, such as an expiry, is discarded when there is room, and happens
+    /// again then. So no output waits for a commit.
+    pub(crate) is_read_only: bool,
     /// False while a restore is in progress.
     pub(crate) is_complete: bool,
     /// The date for which the stream's timer is scheduled.
@@ -109,6 +113,7 @@ impl MessageLog {
             is_persisted: !is_reader
                 && (config.storage == Storage::File || core.options.is_replicated),
             is_reader,
+            is_read_only: role == Role::ReadOnlyLeader,
             is_complete: !is_restoring,
             rejections: Rejections::default(),
             armed_date: None,

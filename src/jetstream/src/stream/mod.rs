@@ -154,6 +154,8 @@ impl View {
 pub(crate) enum Role {
     /// The shard leads the only replica.
     Leader,
+    /// The shard leads the only replica, whose disk has no room for any change.
+    ReadOnlyLeader,
     /// The shard leads a stream that has other replicas.
     ReplicatedLeader,
     /// The shard serves direct gets from its replica, and changes nothing.
@@ -195,7 +197,7 @@ impl Stream {
         // deleted and created again, and the new stream must not store it.
         let is_fenced = match identity.role {
             Role::ReplicatedLeader => true,
-            Role::Leader => core.options.is_replicated,
+            Role::Leader | Role::ReadOnlyLeader => core.options.is_replicated,
             Role::Reader => false,
         };
         let mut stream = Self {

@@ -291,6 +291,10 @@ impl Groups {
         store.set_unapplied_bytes(self.shard.durable_backlog.total());
         store.end_turn(now);
         self.shard.disk_room.renew(store);
+        let is_read_only = store.is_read_only();
+        if mem::replace(&mut self.shard.is_store_read_only, is_read_only) != is_read_only {
+            self.wake_leaders();
+        }
     }
 
     /// Reports a server's shard count. Optional: frames carry it, and unknown servers are probed.
@@ -446,6 +450,12 @@ impl Groups {
     /// Whether the host may mutate the group's partition.
     pub fn is_serving(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| replica.is_serving())
+    }
+
+    /// Whether the replica serves its committed state, because its disk has no room for its log.
+    /// That holds from [`Event::Serving`] to [`Event::Stopped`], which discards all changes.
+    pub fn awaits_room(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| replica.awaits_room)
     }
 
     /// Whether this replica leads, and has emitted [`Event::TargetReached`] for the last target.

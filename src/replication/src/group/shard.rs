@@ -27,6 +27,8 @@ pub(super) struct Shard {
     pub(super) rng: fastrand::Rng,
     pub(super) logger: slog::Logger,
     pub(super) health: DiskHealth,
+    /// See [`Store::is_read_only`](ringmesh_storage::Store::is_read_only).
+    pub(super) is_store_read_only: bool,
     pub(super) disk_room: DiskRoom,
     /// The server is shutting down.
     pub(super) is_shutting_down: bool,
@@ -65,6 +67,7 @@ impl Shard {
             rng: fastrand::Rng::with_seed(config.seed),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
             health: DiskHealth::Ok,
+            is_store_read_only: false,
             disk_room: DiskRoom::unlimited(),
             is_shutting_down: false,
             budget: 0,

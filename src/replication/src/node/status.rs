@@ -70,6 +70,13 @@ impl Node {
         self.shard.groups.is_full(group)
     }
 
+    /// Whether a serving group's only disk has no room even for removals. The caller must then
+    /// refuse every request for a change. Whatever it changes all the same is never committed, and
+    /// is discarded at [`Event::Stopped`], which comes when there is room.
+    pub fn awaits_room(&self, group: GroupId) -> bool {
+        self.shard.groups.awaits_room(group)
+    }
+
     /// The health of this shard's store and, on shard 0, of the server's membership.
     pub fn health(&self) -> Result<(), Unhealthy> {
         if !self.shard.is_disk_healthy() {

@@ -19,6 +19,7 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use jiff::Timestamp;
 use ringmesh_base::report::OcspCacheReport;
+use ringmesh_base::store_dir::create_private;
 use ringmesh_config::OcspCacheOptions;
 use ringmesh_transport::Level;
 use ringmesh_transport::s2::{Decoder, Encoder, Progress};
@@ -276,7 +277,7 @@ fn save(directory: &Path, text: &[u8]) -> bool {
     let number = SAVES.fetch_add(1, Ordering::Relaxed);
     let temporary = directory.join(format!("{FILE}.{}-{number}", std::process::id()));
     let write = || {
-        fs::create_dir_all(directory)?;
+        create_private(directory)?;
         let mut file = File::create(&temporary)?;
         file.write_all(text)?;
         file.sync_all()?;

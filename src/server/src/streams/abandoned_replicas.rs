@@ -48,6 +48,8 @@ impl StoppedStore {
         let shards = shards.ok_or_else(|| failed(&"the store is empty"))?;
         let options = ringmesh_storage::Options {
             encryption,
+            // Recovery would replace an incomplete WAL, which a server could then not refuse.
+            refuses_missing_data: true,
             ..ringmesh_storage::Options::new(path, fastrand::u64(..))
         };
         let directory = Directory::open(Arc::new(LocalDisk), options, shards);

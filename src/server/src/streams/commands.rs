@@ -74,7 +74,8 @@ fn verify(
             .map_err(|error| error.to_string())?;
     errors.iter().for_each(|error| print(bar, &error.to_string()));
     for path in &vacant_manifests {
-        print(bar, &format!("{}: this copy is vacant, as after a full disk", path.display()));
+        let path = path.display();
+        print(bar, &format!("{path}: this copy is empty or outdated, as after a full disk"));
     }
     for (id, lost) in &lost {
         print(bar, &format!("partition {:x}: lost messages {} to {}", id.0, lost.first, lost.last));

@@ -12,8 +12,9 @@ mod commands;
 #[cfg_attr(not(feature = "migrate"), path = "import/absent.rs")]
 mod import;
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::Write;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
-use ringmesh_base::store_dir::{STORE, has_store, home, refuse_misplaced};
+use ringmesh_base::store_dir::{PRIVATE, STORE, create_private, has_store, home, refuse_misplaced};
 use ringmesh_jetstream::{JetStream, SealedStore, SharedState};
 use ringmesh_ring::Clocks;
 use ringmesh_ring::file::{Disk, LocalDisk};
@@ -77,7 +78,7 @@ enum Lock {
 fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
     let path = directory.join(LOCK);
     let io_error = |error: std::io::Error| startup_error(&path, &error);
-    std::fs::create_dir_all(directory).map_err(|error| {
+    create_private(directory).map_err(|error| {
         format!("could not create storage directory - {}: {error}", directory.display())
     })?;
     let mut options = File::options();
@@ -86,6 +87,7 @@ fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
         .truncate(false)
         .read(true)
         .write(true)
+        .mode(0o600)
         .open(&path)
         .map_err(io_error)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -103,6 +105,27 @@ fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
         }
         Err(error) => Err(io_error(error.into())),
     }
+}
+
+/// Closes `home` and the directories of its store to other users. An operator's `mkdir`, a copy or
+/// an earlier release may have left them open.
+fn make_private(home: &Path) -> std::io::Result<()> {
+    let mut directories = vec![home.to_owned()];
+    while let Some(directory) = directories.pop() {
+        let metadata = directory.metadata()?;
+        // A directory of another user, such as the root of a volume, is that user's to configure.
+        let is_own = metadata.uid() == rustix::process::geteuid().as_raw();
+        if is_own && metadata.mode() & 0o077 != 0 {
+            std::fs::set_permissions(&directory, Permissions::from_mode(PRIVATE))?;
+        }
+        for entry in directory.read_dir()? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() && (directory != home || entry.file_name() == STORE) {
+                directories.push(entry.path());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Selects and locks this server's directory.
@@ -218,6 +241,10 @@ impl StoreDir {
         import::at_startup(&options, encryption).map_err(cannot_start)?;
         let (path, lock) = acquire(&home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());
+        // Some file systems have no modes, and the store works there too.
+        if let Err(error) = make_private(&path) {
+            tracing::warn!("Other users may be able to list \"{}\": {error}", path.display());
+        }
         // `options.store_dir` is the `jetstream` subdirectory of the configured directory. Warn if
         // the configured directory itself also holds a store.
         if let Some(other) = options.store_dir.parent().map(home).filter(|other| has_store(other)) {
@@ -239,6 +266,8 @@ impl StoreDir {
         let settings = ringmesh_storage::Options {
             encryption: encryption.cloned(),
             sync_interval,
+            // A member of a cluster fetches what it lacks from the other replicas.
+            refuses_missing_data: !options.is_replicated,
             ..defaults
         };
         if options.is_replicated {

@@ -88,6 +88,11 @@ pub(crate) fn resolve_entry(
     Ok((data, Verified { errors: referenced.errors, lost: lost.unwrap_or_default() }))
 }
 
+/// Where the messages of a log entry are, if it is a direct one.
+pub(crate) fn reference_of(entry: &[u8]) -> Option<Reference> {
+    parse(entry).map(|(reference, _)| reference)
+}
+
 /// The reference of a direct entry, and its effects.
 fn parse(entry: &[u8]) -> Option<(Reference, Reader<'_>)> {
     let mut input = Reader(entry.strip_prefix(&[DIRECT])?);

@@ -43,7 +43,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 pub(crate) use self::checkpoint::segments_state;
-pub(crate) use self::direct::resolve_entry;
+pub(crate) use self::direct::{reference_of, resolve_entry};
 use self::messages::Messages;
 pub use self::pin::Pin;
 pub use self::receive_snapshot::{Growth, InstallProgress, SnapshotReceiver};

@@ -107,6 +107,11 @@ impl Reference {
         Ok(referenced)
     }
 
+    /// Each file that has referenced batches, with the offset behind them.
+    pub(super) fn ends(self) -> impl Iterator<Item = (u64, u64)> {
+        self.0.into_iter().map(|span| (span.file, span.offset + span.len))
+    }
+
     fn is_bounded(&self) -> bool {
         self.0.iter().map(|span| span.len).fold(0, u64::saturating_add) <= BYTES_MAX
             && self.0.iter().all(|span| span.offset <= u64::from(u32::MAX))

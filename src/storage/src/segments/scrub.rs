@@ -207,6 +207,31 @@ impl Verifier {
         Ok(verified)
     }
 
+    /// The first file that is missing, or too short for a checkpoint's `state` or for `references`.
+    pub(crate) fn find_missing(
+        &self,
+        partition: PartitionId,
+        state: &[u8],
+        references: impl Iterator<Item = Reference>,
+    ) -> Result<Option<Error>> {
+        let image = Image::parse(state).ok_or_else(|| super::invalid_state(&self.0))?;
+        let named = image.segments.iter();
+        let named = named.map(|segment| (segment.summary.file, segment.required_len()));
+        let mut ends = BTreeMap::<u64, u64>::new();
+        for (file, end) in named.chain(references.flat_map(Reference::ends)) {
+            let known = ends.entry(file).or_default();
+            *known = end.max(*known);
+        }
+        for (file, end) in ends {
+            let size = self.0.size(partition, file)?;
+            if size < end {
+                let reason = format!("the file is missing, or lacks its last {} bytes", end - size);
+                return Ok(Some(Error::corruption(&self.0.path(partition, file), size, reason)));
+            }
+        }
+        Ok(None)
+    }
+
     pub(crate) fn read_reference(
         &self,
         id: PartitionId,

@@ -11,7 +11,7 @@ use roaring::RoaringTreemap;
 use serde::{Deserialize, Serialize};
 
 use super::batch::Usage;
-use super::directory::Directory;
+use super::directory::{Directory, Entry};
 use super::format::Extent;
 use super::live::LiveSet;
 
@@ -100,6 +100,19 @@ pub(super) enum Part<T> {
 }
 
 impl Segment {
+    /// The length that the file needs for the batches, the footer and the bitmap.
+    pub(super) fn required_len(&self) -> u64 {
+        let end = |extent: &Extent| extent.offset + u64::from(extent.len);
+        let batches = match &self.directory {
+            Part::Resident(directory) => directory.iter().map(Entry::end).max().unwrap_or(0),
+            Part::Stored(footer) => end(footer),
+        };
+        match &self.bitmap {
+            Some(Part::Stored(bitmap)) => batches.max(end(bitmap)),
+            Some(Part::Resident(_)) | None => batches,
+        }
+    }
+
     /// An empty segment, which must get a message at once.
     pub(super) fn new(key: u64, summary: Summary, phase: Phase) -> Self {
         let directory = Part::Resident(Arc::default());

@@ -145,6 +145,24 @@ impl SegmentStore {
         self.unclaimed.clear();
     }
 
+    /// Records the messages of missing and truncated files as lost, blocking. A read would find
+    /// them too, but until then the partitions would count them.
+    pub(crate) fn salvage_missing(&self) -> Result<()> {
+        for (id, segments) in &self.partitions {
+            let mut list = segments.0.borrow_mut();
+            // In reverse, because a salvage may drop its segment and shift the later indexes.
+            for index in (0..list.segments.len()).rev() {
+                let segment = &list.segments[index];
+                if self.shared.files.size(*id, segment.summary.file)? < segment.required_len()
+                    && segment.is_referenced
+                {
+                    list.salvage_now(index)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Whether a segment was written with another encryption key than the current key.
     pub(crate) fn is_outdated(&self) -> bool {
         let current = self.shared.files.codec.fingerprint();

@@ -13,6 +13,7 @@ use ringmesh_ring::Time;
 
 use super::checkpointer::Checkpointer;
 use super::erasure::Erasures;
+use super::read_only::WalRoom;
 use super::rotation::Rotation;
 use super::schedule::Schedule;
 use super::space::{Limit, Space, Writes};
@@ -42,6 +43,7 @@ pub(super) struct Durable {
     pub(super) erasures: Erasures,
     pub(super) rotation: Rotation,
     pub(super) space: Space,
+    pub(super) wal_room: WalRoom,
     /// See [`Store::set_unapplied_bytes`](crate::Store::set_unapplied_bytes).
     pub(super) unapplied_bytes: u64,
     pub(super) watchdog: Watchdog,
@@ -73,7 +75,11 @@ impl Durable {
         let (mut manifest, mut recovered, damage) = recover(directory, shard)?;
         let space = Space::open(&io, directory, &path, manifest.state_bytes())?;
         if let Some(bytes) = space.missing_wal_bytes() {
-            manifest.release_space(io.fs(), bytes)?;
+            match manifest.release_space(io.fs(), bytes) {
+                // A copy-on-write file system can lack the space even to truncate a file.
+                Err(error) if error.is_disk_full() => io.report(error),
+                result => result?,
+            }
         }
         // A scrub destroys erased data and data under an old key. A removed partition needs a scrub
         // too: its entries are never applied, so we cannot see whether they include an erasure.
@@ -91,6 +97,7 @@ impl Durable {
             erasures: Erasures::default(),
             rotation: Rotation::Done,
             space,
+            wal_room: WalRoom::Available,
             unapplied_bytes: 0,
             watchdog: Watchdog::new(directory.stalled_stores.clone()),
             options: options.clone(),
@@ -106,6 +113,11 @@ impl Durable {
         store.open_partitions(recovered, signals)?;
         let shards = directory.shards();
         store.segments.remove_orphans(move |id: PartitionId| id.shard(shards) == shard);
+        if directory.accepts_missing_data {
+            store.segments.salvage_missing()?;
+            // Until a checkpoint has recorded the losses, the next start would ask again.
+            store.wal.set_checkpoint_requested(true);
+        }
         if needs_scrub {
             store.resume_scrub();
         }
@@ -158,6 +170,7 @@ impl Durable {
             self.segments.set_free_bytes(self.space.free_for_compaction());
             self.segments.set_disk_full(self.is_full());
             self.wal.poll_files();
+            self.track_wal_room();
             // The watchdog probes for a stalled disk by writing an empty block to the WAL.
             let may_probe = !self.is_full() && !self.schedule.is_closing;
             self.watchdog.poll(&self.io, &self.wal, may_probe);

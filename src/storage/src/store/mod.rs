@@ -10,6 +10,7 @@
 mod checkpointer;
 mod durable;
 mod erasure;
+mod read_only;
 mod rotation;
 mod schedule;
 mod space;
@@ -103,7 +104,8 @@ impl Store {
     ///
     /// # Errors
     /// If the files have another format or key, both copies of the manifest are lost, or the disk
-    /// fails. A damaged WAL is no error; see [`damage`](Self::damage).
+    /// fails. A damaged WAL is no error, unless the options refuse missing data; see
+    /// [`damage`](Self::damage).
     pub fn open(directory: &Directory, shard: usize, now: Time) -> Result<Self> {
         let signals = Signals::default();
         let durable = Durable::open(directory, shard, now, &signals)?;
@@ -251,6 +253,14 @@ impl Store {
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.durable.as_ref().is_some_and(|durable| durable.watchdog.is_stalled())
+    }
+
+    /// Whether the disk is so full that not even the WAL can be written, as when another program
+    /// takes all space that becomes free. Nothing commits until there is room again. The log writes
+    /// so far stay queued until then.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.is_read_only())
     }
 
     /// Whether even removals must pause, because the disk is full and a checkpoint is overdue.

@@ -199,6 +199,11 @@ impl Durable {
         self.is_full() && self.bytes_until_pause() == 0
     }
 
+    /// Whether a checkpoint is running that is likely to release WAL files, as the last one did.
+    pub(super) const fn may_release_files(&self) -> bool {
+        self.checkpointer.is_running() && !self.schedule.is_incomplete
+    }
+
     /// How much the WAL may still grow on a full disk before the next checkpoint starts.
     pub(super) fn bytes_until_pause(&self) -> u64 {
         let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes;

@@ -15,6 +15,7 @@ mod files;
 mod log;
 mod reader;
 mod replay;
+mod rewrite;
 mod scan;
 mod sectors;
 mod syncer;
@@ -99,7 +100,8 @@ impl Wal {
         options: &Options,
         recovered: &mut Recovered,
     ) -> Result<Self> {
-        recovered.sync(io.fs())?;
+        let rewrite = recovered.unconfirmed().rewrite(io)?;
+        io.fs().sync_directory(&recovered.location.directory)?;
         let mut used = std::mem::take(&mut recovered.files);
         let end = recovered.end;
         // Files after the end of the log are ready for later blocks.
@@ -111,6 +113,7 @@ impl Wal {
         let is_unconfirmed = blocks.back().is_some_and(|last| last.last_record >= last.at.record);
         let mut writer = Writer::new(io.clone(), options, files, codec.sealer(), end, blocks);
         writer.is_unconfirmed = is_unconfirmed;
+        writer.rewrite = rewrite;
         Ok(Self::new(io, codec, options, writer))
     }
 
@@ -213,6 +216,16 @@ impl Wal {
     /// When to try again, if the disk is full.
     pub(crate) fn retry_at(&self) -> Option<Time> {
         self.0.writer.borrow().retry_at()
+    }
+
+    /// Whether records wait because the disk has no room for them.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.0.writer.borrow().is_out_of_space()
+    }
+
+    /// The last record that has reached the kernel.
+    pub(crate) fn written_record(&self) -> u64 {
+        self.0.writer.borrow().written_record
     }
 
     /// Where a replay must start to see the records from `record` on.

@@ -25,11 +25,12 @@ use bytes::Bytes;
 use super::block::{BLOCK_BYTES_MAX, Kind, Record};
 use super::files::{Location, WalFile};
 use super::log::{LogState, Slot};
+use super::rewrite::Unconfirmed;
 use super::scan::{Found, Gap, Scanner};
 use super::sectors;
 use super::writer::{BlockLocation, Cursor};
 use crate::error::{Error, Result};
-use crate::io::{Fs, Pages};
+use crate::io::Fs;
 use crate::manifest::{Manifest, SharedImage};
 use crate::{Options, PartitionId};
 
@@ -58,13 +59,15 @@ pub(crate) struct Recovered {
     /// Partitions in the manifest that the WAL removed.
     pub(crate) removed: Vec<RecoveredLog>,
     pub(crate) damage: Vec<Error>,
+    /// The first damage that is [missing](Gap::is_missing) data, and no corruption.
+    pub(crate) missing: Option<Error>,
     /// Some blocks were not written with the current encryption key and algorithm.
     pub(crate) is_outdated: bool,
     pub(crate) end: Cursor,
     pub(super) location: Location,
     pub(super) files: Vec<WalFile>,
     pub(super) blocks: VecDeque<BlockLocation>,
-    /// The last block that a later block confirms as durable. `sync` rewrites the blocks after it.
+    /// The last block that a later block confirms as durable.
     confirmed: u64,
 }
 
@@ -72,6 +75,7 @@ struct Replay {
     logs: BTreeMap<PartitionId, RecoveredLog>,
     removed: Vec<RecoveredLog>,
     damage: Vec<Error>,
+    missing: Option<Error>,
     first_record: u64,
 }
 
@@ -88,13 +92,14 @@ pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result
         logs: logs.collect(),
         removed: Vec::new(),
         damage: Vec::new(),
+        missing: None,
         first_record: shard.start.record,
     };
     let mut emit = |found| match found {
         Found::Record(record) => replay.on_record(record),
         Found::Gap(gap) => replay.on_gap(gap),
     };
-    let mut scanner = Scanner::new(&location, codec, shard.start, &mut emit);
+    let mut scanner = Scanner::new(&location, &files, codec, shard.start, &mut emit);
     files.iter().try_for_each(|(file, _)| scanner.scan(file))?;
     files.iter().try_for_each(|(file, _)| scanner.check_tail(file))?;
     let Scanner { cursor: end, blocks, confirmed, last_file, is_outdated, .. } = scanner;
@@ -104,9 +109,20 @@ pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result
         replay.on_gap(gap);
     }
     replay.finish(&location);
-    let Replay { logs, removed, damage, .. } = replay;
+    let Replay { logs, removed, damage, missing, .. } = replay;
     let files = files.into_iter().map(|(file, _)| file).collect();
-    Ok(Recovered { logs, removed, damage, is_outdated, end, location, files, blocks, confirmed })
+    Ok(Recovered {
+        logs,
+        removed,
+        damage,
+        missing,
+        is_outdated,
+        end,
+        location,
+        files,
+        blocks,
+        confirmed,
+    })
 }
 
 /// Looks for missing and truncated files in which the chain may have continued.
@@ -141,37 +157,29 @@ fn missing_tail(
             Some(_) => continue,
         };
         let error = Error::corruption(&location.path(number), offset, reason);
-        gap.get_or_insert(Gap { error, bytes: 0, partitions: None }).bytes += bytes;
+        gap.get_or_insert(Gap { error, bytes: 0, partitions: None, is_missing: true }).bytes +=
+            bytes;
     }
     gap
 }
 
 impl Recovered {
-    /// Makes the replayed blocks durable.
-    ///
-    /// After a process crash, the last blocks may be only in the page cache. An fsync alone would
-    /// not do: after a failed fsync, Linux marks pages as clean although they never reached the
-    /// disk. So the blocks are written again first.
-    pub(super) fn sync(&self, fs: &Fs) -> Result<()> {
+    /// The pages of the blocks that may not be durable yet.
+    pub(super) fn unconfirmed(&self) -> Unconfirmed {
         let first = self.blocks.partition_point(|block| block.at.block <= self.confirmed);
-        for WalFile { number, file, .. } in &self.files {
-            let mut written_end = 0;
-            for block in self.blocks.range(first..).filter(|block| block.at.file == *number) {
+        let pages_in = |WalFile { number, file, .. }: &WalFile| {
+            let blocks = self.blocks.range(first..).filter(|block| block.at.file == *number);
+            let mut pages = Vec::<(u64, usize)>::new();
+            for block in blocks {
                 let (page, _) = sectors::split_offset(block.at.offset);
-                if page < written_end {
-                    // The block shares a page that has just been written.
-                    continue;
+                // Leave out a block that shares the last page of its predecessor.
+                if pages.last().is_none_or(|(at, len)| at + *len as u64 <= page) {
+                    pages.push((page, block.len));
                 }
-                let mut pages = Pages::zeroed(block.len);
-                file.read_into(page, &mut pages)?;
-                file.write(page, &pages)?;
-                written_end = page + block.len as u64;
             }
-            if written_end > 0 {
-                file.sync()?;
-            }
-        }
-        fs.sync_directory(&self.location.directory)
+            (!pages.is_empty()).then(|| (file.clone(), pages))
+        };
+        Unconfirmed(self.files.iter().filter_map(pages_in).collect())
     }
 }
 
@@ -212,6 +220,9 @@ impl Replay {
                 log.suspect_bytes += gap.bytes.max(1);
             }
         }
+        if gap.is_missing && self.missing.is_none() {
+            self.missing = Some(gap.error.clone());
+        }
         self.damage.push(gap.error);
     }
 
@@ -234,11 +245,9 @@ impl Replay {
             log.state.last_seen = log.state.last_seen.max(log.last_seen);
             log.state.sequences_at_risk += log.suspect_bytes.div_ceil(MESSAGE_BYTES_MIN);
             if self.damage.is_empty() {
-                self.damage.push(Error::corruption(
-                    &location.directory,
-                    0,
-                    "log entries are missing",
-                ));
+                let error = Error::corruption(&location.directory, 0, "log entries are missing");
+                self.missing = Some(error.clone());
+                self.damage.push(error);
             }
         }
     }

@@ -44,6 +44,17 @@ pub(super) struct Gap {
     pub(super) bytes: u64,
     /// The partitions that had records in the blocks, if known.
     pub(super) partitions: Option<Vec<PartitionId>>,
+    /// No corrupt sector explains the gap. The blocks are not in the files at all, as when the
+    /// files were copied while the WAL was being written.
+    pub(super) is_missing: bool,
+}
+
+/// Pages with corrupt sectors, where the chain would continue.
+struct CorruptPages {
+    range: Range<u64>,
+    /// One of the pages is intact, but belongs to another file: this file was recycled while it was
+    /// being copied.
+    is_overwritten: bool,
 }
 
 pub(super) enum Found {
@@ -53,6 +64,8 @@ pub(super) enum Found {
 
 pub(super) struct Scanner<'a> {
     location: &'a Location,
+    /// The WAL's files, each with the size in its header.
+    files: &'a [(WalFile, u64)],
     codec: &'a Codec,
     emit: &'a mut dyn FnMut(Found),
     /// The end of the chain. `cursor.block` is the number of the block that must come next.
@@ -99,12 +112,14 @@ struct Window {
 impl<'a> Scanner<'a> {
     pub(super) fn new(
         location: &'a Location,
+        files: &'a [(WalFile, u64)],
         codec: &'a Codec,
         start: Cursor,
         emit: &'a mut dyn FnMut(Found),
     ) -> Self {
         Self {
             location,
+            files,
             codec,
             emit,
             cursor: start,
@@ -139,12 +154,28 @@ impl<'a> Scanner<'a> {
     /// where the chain ends: to erase a message, the WAL moves on to a new file before the current
     /// file is full.
     pub(super) fn check_tail(&mut self, file: &WalFile) -> Result<()> {
-        if file.number < self.cursor.file {
+        let Some(CorruptPages { range, is_overwritten }) = self.corrupt_pages(file)? else {
             return Ok(());
+        };
+        // The blocks that were written together with it may have been durable too.
+        let later: usize = self.orphans.iter().map(|(block, _)| block.len).sum();
+        let reason = "the last WAL block is corrupt, and may have been durable";
+        (self.emit)(Found::Gap(Gap {
+            error: Error::corruption(file.file.path(), range.start, reason),
+            bytes: range.end - range.start + later as u64,
+            partitions: None,
+            is_missing: is_overwritten,
+        }));
+        Ok(())
+    }
+
+    fn corrupt_pages(&self, file: &WalFile) -> Result<Option<CorruptPages>> {
+        if file.number < self.cursor.file {
+            return Ok(None);
         }
         let (offset, mut start) = sectors::split_offset(self.end_in(file));
         let mut page = Pages::zeroed(PAGE);
-        let (mut len, mut is_corrupt) = (0, false);
+        let (mut len, mut is_corrupt, mut is_overwritten) = (0, false, false);
         // The block's header cannot be trusted, so its length is unknown. But a block that was
         // durable has no unwritten sector. So look for corrupt sectors only up to the first page
         // that has an unwritten sector.
@@ -161,20 +192,24 @@ impl<'a> Scanner<'a> {
                 break;
             }
             is_corrupt |= !is_torn && states.contains(&SectorContent::Corrupt);
+            is_overwritten |= states.iter().all(|state| *state == SectorContent::Corrupt)
+                && sectors::are_of_one_file(sectors);
             start = 0;
             len += PAGE as u64;
         }
-        if is_corrupt {
-            // The blocks that were written together with it may have been durable too.
-            let later: usize = self.orphans.iter().map(|(block, _)| block.len).sum();
-            let reason = "the last WAL block is corrupt, and may have been durable";
-            (self.emit)(Found::Gap(Gap {
-                error: Error::corruption(file.file.path(), offset, reason),
-                bytes: len + later as u64,
-                partitions: None,
-            }));
+        Ok(is_corrupt.then_some(CorruptPages { range: offset..offset + len, is_overwritten }))
+    }
+
+    /// Whether corruption explains a gap from the end of the chain to a block in the file `last`.
+    fn is_gap_corrupt(&self, last: u64) -> Result<bool> {
+        let mut is_corrupt = false;
+        for number in self.cursor.file..=last {
+            let Some((file, _)) = self.files.iter().find(|(file, _)| file.number == number) else {
+                return Ok(false);
+            };
+            is_corrupt |= self.corrupt_pages(file)?.is_some_and(|pages| !pages.is_overwritten);
         }
-        Ok(())
+        Ok(is_corrupt)
     }
 
     /// Where the chain would continue in a file.
@@ -249,6 +284,7 @@ impl<'a> Scanner<'a> {
         let end = self.cursor;
         let count = first.header.number.saturating_sub(end.block);
         let is_in_file = first.file == end.file;
+        let is_missing = !self.is_gap_corrupt(first.file)?;
         (self.emit)(Found::Gap(Gap {
             error: Error::corruption(
                 &self.location.path(end.file),
@@ -261,6 +297,7 @@ impl<'a> Scanner<'a> {
                 count * BLOCK_BYTES_MAX as u64
             },
             partitions: first.header.preceding.partitions(count),
+            is_missing,
         }));
         chain.iter().try_for_each(|(block, parts)| self.accept(block, parts))
     }

@@ -104,14 +104,24 @@ pub(super) fn decode(sectors: &[u8], start: usize) -> Vec<u8> {
 /// the WAL had before this file. A check that names any of them was written before the file was
 /// recycled.
 pub(super) fn classify(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> SectorContent {
-    let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
-    let written_in = u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data));
-    match u64::from(file_id(place).wrapping_sub(written_in)) {
+    match u64::from(file_id(place).wrapping_sub(written_in(sector))) {
         _ if *sector == [0; SECTOR] => SectorContent::Unwritten,
         0 => SectorContent::Written,
         age if age <= earlier_files => SectorContent::Unwritten,
         _ => SectorContent::Corrupt,
     }
+}
+
+/// Whether sectors with different contents all name the same file, which chance would not produce.
+pub(super) fn are_of_one_file(sectors: &[[u8; SECTOR]]) -> bool {
+    sectors.windows(2).all(|pair| written_in(&pair[0]) == written_in(&pair[1]))
+        && sectors.windows(2).any(|pair| pair[0] != pair[1])
+}
+
+/// The id of the file that an intact sector was written for.
+fn written_in(sector: &[u8; SECTOR]) -> u32 {
+    let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
+    u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data))
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the low bits tell a WAL's files apart")]

@@ -38,6 +38,7 @@ use super::block::{
     PART_HEADER_MAX, PartHeader, Preceding, Record, RecordHeader,
 };
 use super::files::{FIRST_BLOCK, Files, RETRY_INTERVAL};
+use super::rewrite::Rewrite;
 use super::sectors;
 use super::syncer::{Syncer, Written};
 use crate::error::Error;
@@ -149,6 +150,8 @@ pub(super) struct Writer {
     /// For the header of the next block that starts a page.
     preceding: Preceding,
     in_flight: VecDeque<Write>,
+    /// Set while recovered blocks wait to be written again. No new block may precede that.
+    pub(super) rewrite: Option<Rewrite>,
     /// The last block has records, and no later block says yet that it is durable.
     pub(super) is_unconfirmed: bool,
     /// Whether anything was appended, so that a store that is only read prepares no files.
@@ -228,6 +231,7 @@ impl Writer {
             syncs_in_file: 0,
             preceding: Preceding::Unknown,
             in_flight: VecDeque::new(),
+            rewrite: None,
             is_unconfirmed: false,
             is_in_use: false,
             has_failed: false,
@@ -293,6 +297,7 @@ impl Writer {
         }
         self.poll_files();
         self.retry_refused();
+        self.rewrite.take_if(|rewrite| rewrite.poll(&self.io));
         let now = self.io.now();
         // Start the delay of the queued records. Once it has passed, they all become urgent.
         if self.is_delaying() && *self.delayed_until.get_or_insert(now + WRITE_DELAY) <= now {
@@ -318,7 +323,7 @@ impl Writer {
     /// Once the last records are durable, writes an empty block whose header says so and lists
     /// their partitions. Call it repeatedly until the WAL is flushed.
     pub(super) fn confirm(&mut self) {
-        if self.is_unconfirmed && self.is_flushed() && !self.has_failed {
+        if self.is_unconfirmed && self.is_flushed() && !self.has_failed && self.rewrite.is_none() {
             self.write_block();
         }
         // If the WAL is still flushed, the empty block was either not needed or could not be
@@ -420,7 +425,17 @@ impl Writer {
             WriteState::Refused(_, at) => Some(at),
             WriteState::Submitted(_) | WriteState::Done => None,
         });
-        refused.chain(self.files.retry_at).min()
+        let rewrite = self.rewrite.as_ref().map(|rewrite| rewrite.retry_at);
+        refused.chain(self.files.retry_at).chain(rewrite).min()
+    }
+
+    pub(super) fn is_out_of_space(&self) -> bool {
+        let is_at_end = self.cursor.offset >= self.files.active().size;
+        let is_refused = match self.in_flight.front() {
+            Some(write) => matches!(write.state, WriteState::Refused(..)),
+            None => self.rewrite.is_some() || (is_at_end && self.files.retry_at.is_some()),
+        };
+        is_refused && self.written_record + 1 < self.next_record
     }
 
     /// Whether [`flush`](Self::flush) would submit a block.
@@ -505,6 +520,7 @@ impl Writer {
     fn has_block_due(&self) -> bool {
         !self.queue.is_empty()
             && self.in_flight.len() < WRITES_MAX
+            && self.rewrite.is_none()
             && !self.is_delaying()
             && (self.in_flight.is_empty() || !self.shares_page())
             && !self.syncer.as_ref().is_some_and(Syncer::is_full)

@@ -76,6 +76,10 @@ impl World {
             elections: random.bool(),
             snapshots: random.bool(),
         };
+        // No crash may leave a store that looks incomplete.
+        for server in &mut servers {
+            server.options.refuses_missing_data = !faults.bit_flips;
+        }
         let groups =
             (0..random.u64(1..5)).map(|id| Group::new(PartitionId(id), id != 2, random.u64(..)));
         let mut groups: Vec<_> = groups.collect();

@@ -9,6 +9,7 @@
 mod errors;
 mod failover;
 mod forwarding;
+mod full_disk;
 mod inline;
 mod memory_only;
 mod monitoring;

@@ -698,6 +698,15 @@ impl Consensus {
         }
     }
 
+    /// Commits the entries that a group's only member has persisted.
+    ///
+    /// Departure: the library commits earlier entries only with an entry of the leader's term, for
+    /// which a full disk has no room. Safety argument: that rule keeps another leader from
+    /// overwriting them. The only member wins every election itself, with this log.
+    pub(super) fn commit_persisted(&mut self) {
+        self.adopt_commit(self.persisted());
+    }
+
     /// Raises a follower's commit index to the index with which the leader of `term` has answered a
     /// read. `position` is the leader's hash at that index, if the leader still knows it.
     ///

@@ -89,7 +89,7 @@ impl Replica {
     }
 
     pub(super) fn append_changes(&mut self, shard: &mut Shard) {
-        // The only member's disk has failed. It still serves reads, but can log nothing.
+        // The only member's disk has failed or is full. It still serves reads, but can log nothing.
         if self.is_read_only(shard) {
             return;
         }

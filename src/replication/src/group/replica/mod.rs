@@ -88,6 +88,8 @@ pub(super) struct Replica {
     /// The last index of the log at the previous tick, to detect a tick without new entries.
     last_index_at_tick: u64,
     service: Service,
+    /// Whether the present service began while the disk [lacked room](Self::lacks_room).
+    pub(super) awaits_room: bool,
     reads: Reads,
     follower_reads: FollowerReads,
     deferral: Deferral,
@@ -154,6 +156,7 @@ impl Replica {
             vote_mark: LogMark::default(),
             hard_state_mark: LogMark::default(),
             service: Service::Stopped,
+            awaits_room: false,
             reads: Reads::default(),
             follower_reads: FollowerReads::default(),
             deferral: Deferral::default(),

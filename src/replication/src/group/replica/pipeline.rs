@@ -248,11 +248,13 @@ impl Replica {
         if !self.roll_back_lost_changes(shard) || self.needs_snapshot() {
             return;
         }
-        // The disk of the group's only member has failed, and the member goes on serving reads. It
-        // has no uncommitted entry of its own (`speculative`) and can log no more, so leave the
-        // partition as it is.
+        // The group's only member can log no more, and goes on serving reads. It has no uncommitted
+        // entry of its own (`speculative`), so leave the partition as it is.
         if self.is_serving() && self.is_read_only(shard) && self.speculative.is_none() {
             return;
+        }
+        if self.is_leader() && self.lacks_room(shard) {
+            self.consensus.commit_persisted();
         }
         let before = self.applied;
         let outcome = self.apply_entries(shard);

@@ -13,6 +13,10 @@
 //! Stopping does not always undo the host's changes. For example, a leader proposes entry 12 and is
 //! deposed. If the next leader commits that entry, the partition is already right. Only if the
 //! entry is overwritten, or no leader appears, is the partition rolled back.
+//!
+//! If the disk of a group's only member has no room for the log, the member stops, rolls back, and
+//! serves its committed state. When there is room, it stops once more, and applies the entries that
+//! were stuck.
 
 use super::Replica;
 use crate::group::shard::Shard;
@@ -106,8 +110,9 @@ impl Replica {
         match (self.service, transfer) {
             (Service::Idle, None) if self.can_serve(shard) => {
                 self.service = Service::Serving;
+                self.awaits_room = self.lacks_room(shard);
                 self.takeover.on_serving();
-                if self.partition.is_damaged() {
+                if self.partition.is_damaged() && !self.awaits_room {
                     // A replica serves with a damaged log only if it was forced to continue alone
                     // after its group lost the quorum. Clients may have seen stream sequences that
                     // the replica has forgotten, so it skips those sequences.
@@ -125,6 +130,9 @@ impl Replica {
             // The disk has failed, so the entries that this leader has proposed can never commit.
             // Stop serving, so that they are rolled back.
             (Service::Serving, _) if self.speculative.is_some() && self.is_read_only(shard) => {
+                self.stop_serving(shard);
+            }
+            (Service::Serving, _) if self.awaits_room != self.lacks_room(shard) => {
                 self.stop_serving(shard);
             }
             (Service::Serving, Some(_)) => {
@@ -170,9 +178,16 @@ impl Replica {
     }
 
     /// Whether the replica may only serve reads. The only member of a group keeps doing so after
-    /// its disk has failed.
+    /// its disk has failed, and while its disk lacks room.
     pub(super) fn is_read_only(&self, shard: &Shard) -> bool {
-        self.is_alone() && self.health(shard) == DiskHealth::Failed
+        (self.is_alone() && self.health(shard) == DiskHealth::Failed)
+            || self.lacks_room(shard)
+            || self.awaits_room
+    }
+
+    /// Whether this is the only member of a group, and its disk has no room for its log.
+    pub(super) fn lacks_room(&self, shard: &Shard) -> bool {
+        shard.is_store_read_only && self.is_alone() && self.partition.is_durable()
     }
 
     fn advance_reads(&mut self, shard: &mut Shard) {
@@ -234,6 +249,7 @@ impl Replica {
             }
         };
         self.service = Service::Idle;
+        self.awaits_room = false;
         // Without a leader, the changes may never commit. The host may read the partition
         // meanwhile, and must see only committed state.
         let is_abandoned = self.election.is_overdue() || self.is_read_only(shard);

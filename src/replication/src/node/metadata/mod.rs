@@ -96,10 +96,9 @@ impl Metadata {
         if self.is_dirty {
             return Some(Time::ZERO);
         }
-        let leadership = self
-            .leadership
-            .as_ref()
-            .filter(|leadership| !leadership.is_draining && self.table.is_loaded());
+        let may_write = self.table.is_loaded() && !shard.groups.awaits_room(METADATA);
+        let leadership =
+            self.leadership.as_ref().filter(|leadership| may_write && !leadership.is_draining);
         let controller = leadership.and_then(|leadership| leadership.controller.next_deadline());
         controller.into_iter().chain(shard.options.clustered.then_some(self.next_heartbeat)).min()
     }
@@ -224,7 +223,7 @@ impl Metadata {
             return Err(Error::NotLeader);
         }
         let leadership = leadership.ok_or(Error::NotLeader)?;
-        if shard.disk_health() == DiskHealth::Failed {
+        if shard.disk_health() == DiskHealth::Failed || shard.groups.awaits_room(METADATA) {
             // The change would never commit, and every later response would wait for it.
             return Err(Error::Storage);
         }
@@ -288,6 +287,10 @@ impl Metadata {
         let leadership =
             self.leadership.as_mut().filter(|leadership| may_write && !leadership.is_draining);
         let Some(leadership) = leadership else { return };
+        // The controller's changes would not commit, and every list would wait for them.
+        if shard.groups.awaits_room(METADATA) {
+            return self.announce_leadership(shard);
+        }
         let status = shard.groups.status(METADATA);
         leadership.voters = status.map(|status| status.voters.incoming).unwrap_or_default();
         let mut controller = leadership.with(&mut self.table, &self.peers, shard.now);
@@ -311,7 +314,15 @@ impl Metadata {
         // streams of its previous run.
         let is_ready =
             is_ready && (shard.options.clustered || !leadership.controller.is_scanning());
-        if is_ready && !std::mem::replace(&mut leadership.is_announced, true) {
+        if is_ready {
+            self.announce_leadership(shard);
+        }
+    }
+
+    fn announce_leadership(&mut self, shard: &mut Shard) {
+        if let Some(leadership) = &mut self.leadership
+            && !std::mem::replace(&mut leadership.is_announced, true)
+        {
             self.announce_changes(shard);
             shard.events.push(Event::MetadataServing);
         }

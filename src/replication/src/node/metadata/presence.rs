@@ -162,6 +162,7 @@ impl Metadata {
             // anyway.
             let is_alone = status.members.len() == 1 && shard.disk_health() != DiskHealth::Failed;
             status.applied >= if is_alone { status.last_index } else { status.commit }
+                || shard.groups.awaits_room(METADATA)
         });
         let last = status.as_ref().map_or((0, 0), |status| (status.last_term, status.last_index));
         // If the replica is damaged, report the last entry that recovery found in it.

@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::Path;
 
-use ringmesh_base::store_dir::CONVERTED;
+use ringmesh_base::store_dir::{CONVERTED, create_private};
 use rustix::fs::{CWD, Dir, Mode, OFlags, fchmod, fstat, openat};
 
 /// The user and the group that own a `store_dir`.
@@ -44,7 +44,7 @@ impl Owner {
         let (Some(innermost), Some(outermost)) = (missing.first(), missing.last()) else {
             return Ok(());
         };
-        std::fs::create_dir_all(innermost)?;
+        create_private(innermost)?;
         self.give_at(CWD, *outermost)
     }
 

@@ -2,6 +2,7 @@
 
 mod ancestors;
 mod background_io;
+mod copies;
 mod crashes;
 mod damage;
 mod descriptors;
