@@ -41,7 +41,7 @@
 //!
 //! - It handles no signals, and does not raise the limit on file descriptors.
 //! - It logs through [`tracing`](https://docs.rs/tracing), so your subscriber decides on the
-//!   format, the level and the destination. `log_file` is an error.
+//!   format, the level and the destination. `log_file` is an error, and `syslog` is ignored.
 //! - It uses your global allocator. The executable uses mimalloc, which has shorter pauses.
 //!
 //! As in the executable, the process aborts if the server cannot go on: when one of its event loops

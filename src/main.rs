@@ -61,6 +61,20 @@ fn main() -> ExitCode {
                 1
             })
         }
+        Invocation::Check(loaded) => {
+            let name = ringmesh_config::program_name(Some(&program));
+            let checked = ringmesh_server::check(&loaded.options).map(|warnings| {
+                let warnings = warnings.iter().map(|text| format!("warning: {text}"));
+                for warning in loaded.warnings.iter().cloned().chain(warnings) {
+                    print(&mut std::io::stderr(), &format!("{warning}\n"));
+                }
+                let path = loaded.config_file.unwrap_or_default();
+                let digest = loaded.digest.unwrap_or_default();
+                let verdict = format!("configuration file {} is valid ({digest})", path.display());
+                print(&mut std::io::stderr(), &format!("{name}: {verdict}\n"));
+            });
+            exit_code(name, checked)
+        }
         Invocation::Exit { stdout, stderr, code } => {
             print(&mut std::io::stderr(), &stderr);
             print(&mut std::io::stdout(), &stdout);

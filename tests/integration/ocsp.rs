@@ -1,5 +1,7 @@
 //! `ocsp_peer`, with `openssl ocsp` as the responder.
 
+mod stapling;
+
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -56,6 +58,10 @@ enum Mode {
     SignedBy(&'static str),
     /// The last response is sent again.
     Replay,
+    /// As `Honest`, but the response expires.
+    ForOneMinute,
+    /// As `Honest`, but a GET gets no response.
+    PostOnly,
     Down,
 }
 
@@ -149,27 +155,39 @@ impl Pki {
 }
 
 impl Responder {
-    /// Serves `GET /<CA>/<request>`, also in the form that a proxy gets.
+    /// Serves `GET /<CA>/<request>` and `POST /<CA>`, also in the form that a proxy gets.
     fn serve(&self, mut stream: TcpStream, home: &Path) {
-        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let mut reader = BufReader::new(&stream);
+        let lines = (&mut reader).lines().map_while(Result::ok);
         let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
         let mut path = head[0].split(' ').nth(1).unwrap().rsplit('/');
-        let (request, issuer) = (path.next().unwrap(), path.next().unwrap());
-        let request: Vec<u8> = percent_encoding::percent_decode_str(request).collect();
+        let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: "));
+        let request = if let Some(length) = length {
+            let mut body = vec![0; length.parse().unwrap()];
+            reader.read_exact(&mut body).unwrap();
+            body
+        } else {
+            let text: Vec<u8> =
+                percent_encoding::percent_decode_str(path.next().unwrap()).collect();
+            BASE64.decode(&text).unwrap()
+        };
+        let issuer = path.next().unwrap();
         self.requests.fetch_add(1, SeqCst);
         let mode = self.mode.lock().unwrap();
         let signer = match *mode {
-            Mode::Honest => Some(issuer),
+            Mode::PostOnly if length.is_none() => return,
+            Mode::Honest | Mode::ForOneMinute | Mode::PostOnly => Some(issuer),
             Mode::SignedBy(name) => Some(name),
             Mode::Replay => None,
             Mode::Down => return,
         };
         if let Some(signer) = signer {
-            std::fs::write(home.join("request"), BASE64.decode(&request).unwrap()).unwrap();
+            std::fs::write(home.join("request"), request).unwrap();
+            let life = if matches!(*mode, Mode::ForOneMinute) { "-nmin 1" } else { "" };
             let certs = if signer == issuer { "-resp_no_certs" } else { "" };
             let arguments = format!(
                 "ocsp -index index -CA {issuer}.pem -rsigner {signer}.pem -rkey {signer}.key \
-                 {certs} -reqin request -respout response"
+                 {certs} {life} -reqin request -respout response"
             );
             let mut openssl = Command::new("openssl");
             let output = openssl.args(arguments.split_whitespace()).current_dir(home).output();

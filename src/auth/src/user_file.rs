@@ -38,7 +38,7 @@ impl UserKey {
     /// # Errors
     /// The file contains no user seed.
     pub fn from_file(text: &str) -> Result<Self, NoUserKey> {
-        let lines = text.lines().map(str::trim);
+        let lines = text.split(['\r', '\n']).map(str::trim);
         let parts = || lines.clone().filter(|line| !line.is_empty() && !line.starts_with("---"));
         let key = parts().find_map(|line| Self::from_seed(line).ok()).ok_or(NoUserKey)?;
         // Every JWT begins with `eyJ`, the base64 of the `{"` that opens its header.

@@ -1,7 +1,8 @@
-//! The pid file and the ports file.
+//! The pid file, the ports file, and the text of files that users provide.
 //!
 //! As in nats-server, the ports file is removed on shutdown and the pid file is not.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -10,6 +11,13 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
+
+/// The text of a file: UTF-8, unless a byte order mark says UTF-16. Invalid bytes, such as those of
+/// a remark in Latin-1, become replacement characters.
+#[must_use]
+pub fn decode_text(bytes: &[u8]) -> Cow<'_, str> {
+    encoding_rs::UTF_8.decode(bytes).0
+}
 
 /// Writes the pid to `path` in decimal, without a newline and with mode 0600.
 ///

@@ -295,12 +295,8 @@ impl ConfigReader {
             "sync_interval" | "sync" => {
                 self.settings.jetstream.sync_interval = self.sync_interval(node);
             }
-            // Accepted without effect. Ringmesh compacts its metadata log at each checkpoint.
-            "meta_compact" | "meta_compact_size" | "meta_compact_sync" => {}
-            // Checked as in nats-server, but without effect. Ringmesh sizes its disk threads
-            // itself.
-            "max_concurrent_io" if matches!(node.value, Value::Integer(4..=8192)) => {}
-            "max_concurrent_io" => {
+            // The key is ignored, but checked as in nats-server.
+            "max_concurrent_io" if !matches!(node.value, Value::Integer(4..=8192)) => {
                 self.errors.push(node.error("max_concurrent_io must be between 4 and 8192"));
             }
             "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),

@@ -26,6 +26,7 @@ use super::redact::redact;
 use super::repeats;
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
 use super::syntax::tree::{ConfigError, Map, Node, Position, Value, ValueKind, in_file_order};
+use super::syslog::SyslogReceiver;
 use super::tls;
 use super::unsupported::{self, KeyStatus, Unsupported};
 
@@ -39,6 +40,9 @@ pub(super) struct ConfigReader {
     pub(super) warnings: Vec<ConfigError>,
     /// Warnings about settings that have no effect here. They do not fail `-t`.
     pub(super) ignored: Vec<ConfigError>,
+    /// Warnings about values that are hardly meant. They do not fail `-t`, and are printed with
+    /// errors too, which they may explain.
+    pub(super) suspicious: Vec<ConfigError>,
     /// Warnings about settings that behave differently here. Only `-t` prints them, and succeeds.
     pub(super) differences: Vec<ConfigError>,
     /// Where the `cluster` block is, for warnings about it as a whole.
@@ -61,6 +65,7 @@ pub(super) fn read(mut root: Map, settings: Settings) -> ConfigReader {
     repeats::merge_spellings(repeats::TOP, &mut root);
     reader.report_replacements(&root);
     reader.note_lost_logins(&root);
+    reader.note_suspicious(repeats::TOP, &root);
     for (key, node) in in_file_order(&root) {
         reader.top_level(key, node);
     }
@@ -122,6 +127,11 @@ impl ConfigReader {
             "logfile" | "log_file" => self.set(node, |s| &mut s.log_file),
             "logfile_size_limit" | "log_size_limit" => self.set(node, |s| &mut s.log_size_limit),
             "logfile_max_num" | "log_max_num" => self.set(node, |s| &mut s.log_max_num),
+            "syslog" => self.set(node, |s| &mut s.syslog),
+            "remote_syslog" => {
+                let parse = |url| SyslogReceiver::parse(url).map_err(|text| node.error(text));
+                self.settings.remote_syslog = self.take(decode(node).and_then(parse)).flatten();
+            }
             "max_traced_msg_len" => self.set(node, |s| &mut s.max_traced_msg_len),
             "pidfile" | "pid_file" => self.set(node, |s| &mut s.pid_file),
             "ports_file_dir" => self.set(node, |s| &mut s.ports_file_dir),
@@ -197,6 +207,7 @@ impl ConfigReader {
             "leafnodes" | "leaf" => self.leafnodes(node),
             "gateway" => self.gateway(node),
             "tls" => self.settings.tls = self.tls(node, tls::Side::Clients),
+            "ocsp" => self.settings.stapling = self.take(super::ocsp::stapling(node)),
             "ocsp_cache" => self.settings.ocsp_cache = self.take(super::ocsp::cache(node)),
             "allow_non_tls" => self.set(node, |s| &mut s.allow_non_tls),
 

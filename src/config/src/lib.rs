@@ -26,6 +26,7 @@
 //! - `reload` compares two configurations and lists each [`Change`].
 //! - `unsupported` lists the keys of nats-server that are rejected or ignored, each with a remedy.
 //! - `differences` finds the settings that behave differently than in nats-server, for `-t`.
+//! - `suspicious` warns of values that are valid but hardly meant, such as a bare `1m`.
 //! - `feature` tells which optional parts the build has ([`Feature`]).
 //! - `signal` parses `--signal`, and `redact` hides the password of a URL that a message quotes.
 //!
@@ -70,7 +71,9 @@ mod repeats;
 mod resolver;
 mod settings;
 mod signal;
+mod suspicious;
 mod syntax;
+mod syslog;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -102,7 +105,7 @@ pub use log_format::LogFormat;
 pub use memory::usable_bytes as usable_memory_bytes;
 pub use monitoring::{HttpUser, MonitoringOptions};
 pub use mqtt::MqttOptions;
-pub use ocsp::OcspCacheOptions;
+pub use ocsp::{OcspCacheOptions, StaplingMode, StaplingOptions};
 pub use operator::{CheckedAccount, OperatorOptions, ResolvedAccounts};
 pub use options::{
     Advertise, Authorization, BusyPoll, Options, QueueBalance, Shards, SubBarrier, User,
@@ -112,6 +115,7 @@ pub use pings::PingOptions;
 pub use reload::{Change, ChangedOption, Reloaded, reload};
 pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};
+pub use syslog::SyslogReceiver;
 pub use tls::{
     CertificateFiles, ClientAuth, HandshakeFirst, TLS_TIMEOUT_DEFAULT, TlsOptions, TlsVersion,
 };
@@ -132,6 +136,8 @@ use syntax::parser::Inputs;
 pub enum Invocation {
     /// Run a server. Each of the warnings must be printed on standard error first.
     Run(Box<Loaded>),
+    /// `-t`: print the warnings, and run those checks of a start that need more than the options.
+    Check(Box<Loaded>),
     /// Print and exit.
     Exit {
         /// The text for standard output.
@@ -184,6 +190,19 @@ impl Loaded {
         (self.default_port == Some(DefaultPort::Withheld)).then_some(exposure::WITHHELD)
     }
 
+    /// The warning about a route listener that is more open than the client listener, or that stays
+    /// closed for that reason. For example, clients need credentials and routes do not. Also the
+    /// warning about a route listener on the default port, which nats-server would not open.
+    fn exposure(&self) -> Vec<&'static str> {
+        let exposed = self.standalone_warning().or_else(|| exposure::warning(&self.options));
+        let default_port = (self.default_port == Some(DefaultPort::Open)).then_some(
+            "the cluster block has no port, so nats-server would run standalone, but Ringmesh \
+             listens for routes on port 6222, and JetStream then waits for a cluster: set the \
+             port, or remove the block",
+        );
+        exposed.into_iter().chain(default_port).collect()
+    }
+
     /// Options that come from no file and no flag.
     #[must_use]
     pub(crate) fn with_options(options: Options) -> Self {
@@ -214,9 +233,14 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         return store(program, rest);
     }
     match flags::parse(program, &args) {
-        CommandLine::Run { flags, config, check, warnings } => {
-            let mut invocation = run(program, *flags, config, check);
-            if let Invocation::Run(loaded) = &mut invocation {
+        CommandLine::Run { flags, config, check: is_check, warnings } => {
+            let mut invocation = if is_check {
+                let checked = check(program, &flags, config).map(Box::new);
+                checked.map_or_else(|text| failed(program, &text), Invocation::Check)
+            } else {
+                run(program, &flags, config)
+            };
+            if let Invocation::Run(loaded) | Invocation::Check(loaded) = &mut invocation {
                 loaded.warnings.extend(warnings);
             }
             invocation
@@ -234,7 +258,7 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         }
         CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
         CommandLine::Manual(manual) => Invocation::Manual(manual),
-        CommandLine::Doctor(flags, config) => match run(program, *flags, config, false) {
+        CommandLine::Doctor(flags, config) => match run(program, &flags, config) {
             Invocation::Run(loaded) => Invocation::Doctor(Box::new(loaded.options)),
             failed => failed,
         },
@@ -270,27 +294,18 @@ fn store(program: &str, args: &[String]) -> Invocation {
         });
         return Invocation::Store(command, encryption);
     }
-    let invocation = run(program, Flags::default(), config, false);
+    let invocation = run(program, &Flags::default(), config);
     let Invocation::Run(loaded) = invocation else { return invocation };
     Invocation::Store(command, loaded.options.jetstream.and_then(|jetstream| jetstream.encryption))
 }
 
-/// Loads the options for a server run. With `check` (`-t`), only checks the file.
-fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invocation {
-    if check {
-        return match config {
-            Some(path) => check_file(program, &path, &flags),
-            None => failed(
-                program,
-                "must specify [-c, --config] option to check configuration file syntax",
-            ),
-        };
-    }
+/// Loads the options for a server run.
+fn run(program: &str, flags: &Flags, config: Option<String>) -> Invocation {
     let environment = this_machine(program == NATS_SERVER);
     let loaded = match config {
         Some(path) => read_file(&path, flags.credentials())
-            .and_then(|file| finish_file(&path, file, &flags, environment)),
-        None => finish(Settings::default(), &flags, environment),
+            .and_then(|file| finish_file(&path, file, flags, environment)),
+        None => finish(Settings::default(), flags, environment),
     };
     match loaded {
         Ok(loaded) => Invocation::Run(Box::new(loaded)),
@@ -298,27 +313,26 @@ fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invo
     }
 }
 
-/// `-t`: checks the file, but not the constraints between options. A warning that nats-server also
-/// has fails the check, as it does there. A warning that only Ringmesh has does not, so that a
-/// deployment script that passes with nats-server passes with Ringmesh too.
-fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
-    let file = flags.check_features().and_then(|()| read_file(path, flags.credentials()));
-    let found = file.and_then(|file| match file.diagnostics() {
-        diagnostics if diagnostics.is_empty() => {
-            Ok((file.differences() + &file.exposure(flags).unwrap_or_default(), file.digest))
-        }
-        diagnostics => Err(diagnostics),
-    });
-    match found {
-        Ok((differences, digest)) => Invocation::Exit {
-            stdout: String::new(),
-            stderr: format!(
-                "{differences}{program}: configuration file {path} is valid ({digest})\n"
-            ),
-            code: 0,
-        },
-        Err(text) => failed(program, &text),
+/// `-t`: loads the options as a start does, and adds the warnings that only `-t` prints.
+///
+/// A warning that nats-server also has fails the check, as it does there. A warning that only
+/// Ringmesh has does not, so that a deployment script that passes with nats-server passes with
+/// Ringmesh too.
+fn check(program: &str, flags: &Flags, config: Option<String>) -> Result<Loaded, String> {
+    let path =
+        config.ok_or("must specify [-c, --config] option to check configuration file syntax")?;
+    let mut file = read_file(&path, flags.credentials())?;
+    if !file.warnings().is_empty() {
+        return Err(file.diagnostics());
     }
+    let differences = std::mem::take(&mut file.reader.differences);
+    let cluster = file.reader.cluster_position.take().map(|position| format!("{position}: "));
+    let mut loaded = finish_file(&path, file, flags, this_machine(program == NATS_SERVER))?;
+    loaded.warnings.extend(differences.iter().map(ToString::to_string));
+    for text in loaded.exposure() {
+        loaded.warnings.push(format!("{}warning: {text}", cluster.as_deref().unwrap_or_default()));
+    }
+    Ok(loaded)
 }
 
 /// Loads a configuration file as `-c` does, without any other flag.
@@ -377,8 +391,10 @@ fn finish_file(
         return Err(file.diagnostics());
     }
     let mut warnings = file.warnings();
-    warnings.extend(file.reader.ignored.iter().map(ToString::to_string));
-    let loaded = finish(file.reader.settings, flags, environment)?;
+    warnings
+        .extend(file.reader.ignored.iter().chain(&file.reader.suspicious).map(ToString::to_string));
+    let mut loaded = finish(file.reader.settings, flags, environment)?;
+    warnings.append(&mut loaded.warnings);
     Ok(Loaded {
         warnings,
         digest: Some(file.digest),
@@ -400,7 +416,11 @@ fn finish(
     // If the `cluster` block needed the default port and the options have no routes, validation has
     // withheld that port (see `standalone_warning`).
     let outcome = if options.has_routes() { DefaultPort::Open } else { DefaultPort::Withheld };
+    let is_syslog_unused =
+        options.log_file.is_some() && (options.syslog || options.remote_syslog.is_some());
+    let warning = "warning: syslog and remote_syslog are ignored: log_file takes precedence";
     Ok(Loaded {
+        warnings: is_syslog_unused.then(|| warning.to_owned()).into_iter().collect(),
         flags: flags.clone(),
         notices,
         environment,
@@ -442,37 +462,11 @@ impl File {
         self.empty.iter().cloned().chain(from_keys).collect()
     }
 
-    /// The settings that are ignored or behave differently, each on a line with its newline.
-    fn differences(&self) -> String {
-        let all = self.reader.ignored.iter().chain(&self.reader.differences);
-        all.map(|warning| warning.to_string() + "\n").collect()
-    }
-
-    /// The warning about a route listener that is more open than the client listener, or that stays
-    /// closed for that reason. For example, clients need credentials and routes do not. Also the
-    /// warning about a route listener on the default port, which nats-server would not open.
-    ///
-    /// This depends on the flags and on other blocks, so there is no warning if the options do not
-    /// load.
-    fn exposure(&self, flags: &Flags) -> Option<String> {
-        let loaded = finish(self.reader.settings.clone(), flags, Environment::default()).ok()?;
-        let exposed = loaded.standalone_warning().or_else(|| exposure::warning(&loaded.options));
-        let default_port = (loaded.default_port == Some(DefaultPort::Open)).then_some(
-            "the cluster block has no port, so nats-server would run standalone, but Ringmesh \
-             listens for routes on port 6222, and JetStream then waits for a cluster: set the \
-             port, or remove the block",
-        );
-        let line = |text| match &self.reader.cluster_position {
-            Some(position) => format!("{position}: warning: {text}\n"),
-            None => format!("warning: {text}\n"),
-        };
-        Some(exposed.into_iter().chain(default_port).map(line).collect())
-    }
-
     /// All warnings, then all errors, each on a line with its newline.
     fn diagnostics(&self) -> String {
-        let errors = self.reader.errors.iter().map(ToString::to_string);
-        self.warnings().into_iter().chain(errors).map(|line| line + "\n").collect()
+        let rest =
+            self.reader.suspicious.iter().chain(&self.reader.errors).map(ToString::to_string);
+        self.warnings().into_iter().chain(rest).map(|line| line + "\n").collect()
     }
 }
 
@@ -483,7 +477,8 @@ fn failed(program: &str, text: &str) -> Invocation {
 const NATS_SERVER: &str = "nats-server";
 
 /// The program name for messages: `nats-server` if invoked under that name.
-fn program_name(arg: Option<&str>) -> &'static str {
+#[must_use]
+pub fn program_name(arg: Option<&str>) -> &'static str {
     let name = arg.and_then(|arg| Path::new(arg).file_name());
     if name.is_some_and(|name| name == NATS_SERVER) { NATS_SERVER } else { "ringmesh" }
 }

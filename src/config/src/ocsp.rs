@@ -1,4 +1,6 @@
-//! `ocsp_peer` in a `tls` block, and the top-level `ocsp_cache`.
+//! The top-level `ocsp` and `ocsp_cache`, and `ocsp_peer` in a `tls` block.
+//!
+//! `ocsp` controls the responses that the server staples to its own certificates.
 //!
 //! With `ocsp_peer`, the server asks an OCSP responder whether a peer's certificate is revoked.
 //! `ocsp_cache` keeps the responses, so that not every handshake has to ask. Each option is either
@@ -38,6 +40,82 @@ impl Default for OcspCacheOptions {
             save_interval: Duration::from_secs(300),
         }
     }
+}
+
+/// `ocsp`: how the server staples OCSP responses to its certificates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StaplingOptions {
+    /// `mode`
+    pub mode: StaplingMode,
+    /// `url` or `urls`: the responders to ask instead of those that a certificate names.
+    pub urls: Vec<String>,
+    /// `allowed_clockskew`: how far a responder's clock may be ahead of this server's.
+    pub clock_skew: Duration,
+    /// Where responses are saved: `ocsp` in `store_dir`, if that is set.
+    pub directory: Option<PathBuf>,
+}
+
+/// Which certificates are stapled, and what a revocation leads to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StaplingMode {
+    /// Those that must be stapled. The server keeps running if one is revoked.
+    Auto,
+    /// The same, but the server shuts down.
+    Must,
+    /// All, and the server shuts down.
+    Always,
+    /// None.
+    Never,
+}
+
+impl Default for StaplingOptions {
+    fn default() -> Self {
+        let clock_skew = OcspPolicy::default().clock_skew;
+        Self { mode: StaplingMode::Auto, urls: Vec::new(), clock_skew, directory: None }
+    }
+}
+
+/// Parses `ocsp`.
+pub(super) fn stapling(node: &Node) -> Result<StaplingOptions, ConfigError> {
+    const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
+    let mut options = StaplingOptions::default();
+    let is_on = switch("ocsp", node).map_err(|_| {
+        node.error(
+            "error parsing ocsp config: write true, false or a block such as { mode: always }",
+        )
+    })?;
+    if is_on == Some(false) {
+        options.mode = StaplingMode::Never;
+    }
+    for (key, value) in node.entries() {
+        match key.to_lowercase().as_str() {
+            "mode" => {
+                options.mode = match decode::<String>(value)?.to_lowercase().as_str() {
+                    "auto" => StaplingMode::Auto,
+                    "must" => StaplingMode::Must,
+                    "always" => StaplingMode::Always,
+                    "never" => StaplingMode::Never,
+                    _ => {
+                        return Err(
+                            value.error("unsupported ocsp mode: use auto, must, always or never")
+                        );
+                    }
+                };
+            }
+            "url" | "urls" if matches!(value.value, Value::Array(_)) => {
+                options.urls = decode(value)?
+            }
+            "url" | "urls" => options.urls = vec![decode(value)?],
+            "allowed_clockskew" => {
+                let skew = seconds(key, value)?.filter(|skew| *skew <= CLOCK_SKEW_MAX);
+                options.clock_skew = skew.ok_or_else(|| {
+                    value.error("ocsp allowed_clockskew must be between 0 and 5m")
+                })?;
+            }
+            _ => return Err(unknown("ocsp", key, value)),
+        }
+    }
+    Ok(options)
 }
 
 /// Parses `ocsp_peer`; `None` if it is off. As in nats-server, a block needs `verify: true`.

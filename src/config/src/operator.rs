@@ -23,6 +23,7 @@ use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
 use ringmesh_auth::account::{AccountLimits, MsgTrace, StorageLimits};
 use ringmesh_auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Signer, Validity};
 use ringmesh_base::duration::quote;
+use ringmesh_base::files::decode_text;
 use ringmesh_base::subject;
 
 use super::accounts::AccountOptions;
@@ -538,7 +539,7 @@ fn operator(node: &Node, inputs: &Inputs<'_>) -> Result<(Jwt<Operator>, String),
     } else {
         let bytes = (inputs.read_file)(text).map_err(|error| wrong(&error))?;
         // The file may also hold the operator's seed.
-        jwt::undecorated(&String::from_utf8_lossy(&bytes)).to_owned()
+        jwt::undecorated(&decode_text(&bytes)).to_owned()
     };
     let jwt = Jwt::decode(&text).map_err(|error| wrong(&error.to_string()))?;
     Operator::validate(&jwt).map_err(|error| wrong(error.as_str()))?;

@@ -28,9 +28,10 @@ use super::leafnodes::{LeafWriteOptions, LeafnodeOptions};
 use super::log_format::LogFormat;
 use super::monitoring::MonitoringOptions;
 use super::mqtt::MqttOptions;
-use super::ocsp::OcspCacheOptions;
+use super::ocsp::{OcspCacheOptions, StaplingOptions};
 use super::operator::OperatorOptions;
 use super::resolver::Resolver;
+use super::syslog::SyslogReceiver;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketOptions;
 
@@ -126,6 +127,8 @@ pub struct Options {
     pub tls: Option<TlsOptions>,
     /// `allow_non_tls`: make TLS optional for clients.
     pub allow_non_tls: bool,
+    /// `ocsp`.
+    pub stapling: StaplingOptions,
     /// `ocsp_cache`.
     pub ocsp_cache: OcspCacheOptions,
     /// `websocket`; `None` disables the listener.
@@ -154,6 +157,10 @@ pub struct Options {
     pub ports_file_dir: Option<String>,
     /// `log_file`; `None` logs to standard error.
     pub log_file: Option<String>,
+    /// `syslog`: log to this host's daemon, unless `log_file` or `remote_syslog` is set.
+    pub syslog: bool,
+    /// `remote_syslog`: log to this receiver, unless `log_file` is set.
+    pub remote_syslog: Option<SyslogReceiver>,
     /// `log_size_limit` in bytes: the log file is rotated above it.
     pub log_size_limit: Option<u64>,
     /// `log_max_num`: rotated log files to keep.
@@ -389,6 +396,7 @@ impl Default for Options {
             stall_for_slow_consumers: false,
             tls: None,
             allow_non_tls: false,
+            stapling: StaplingOptions::default(),
             ocsp_cache: OcspCacheOptions::default(),
             websocket: None,
             mqtt: None,
@@ -403,6 +411,8 @@ impl Default for Options {
             pid_file: None,
             ports_file_dir: None,
             log_file: None,
+            syslog: false,
+            remote_syslog: None,
             log_size_limit: None,
             log_max_num: None,
             write_deadline: Duration::from_secs(10),

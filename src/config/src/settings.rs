@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ use super::leafnodes::LeafnodeSettings;
 use super::log_format::LogFormat;
 use super::monitoring::MonitoringOptions;
 use super::mqtt::MqttSettings;
-use super::ocsp::OcspCacheOptions;
+use super::ocsp::{OcspCacheOptions, StaplingOptions};
 use super::operator::OperatorSettings;
 use super::options::{
     Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, QueueBalance,
@@ -36,6 +37,7 @@ use super::options::{
 };
 use super::redact::redact;
 use super::syntax::parser::clean;
+use super::syslog::SyslogReceiver;
 use super::tls::{TlsOptions, default_auth_timeout};
 use super::websocket::WebSocketSettings;
 
@@ -84,6 +86,7 @@ pub(super) struct Settings {
     pub(super) leafnodes: Option<LeafnodeSettings>,
     pub(super) gateway: Option<GatewaySettings>,
     pub(super) tls: Option<TlsOptions>,
+    pub(super) stapling: Option<StaplingOptions>,
     pub(super) ocsp_cache: Option<OcspCacheOptions>,
     pub(super) allow_non_tls: Option<bool>,
     pub(super) ping_interval: Option<i64>,
@@ -102,6 +105,8 @@ pub(super) struct Settings {
     pub(super) pid_file: Option<String>,
     pub(super) ports_file_dir: Option<String>,
     pub(super) log_file: Option<String>,
+    pub(super) syslog: Option<bool>,
+    pub(super) remote_syslog: Option<SyslogReceiver>,
     pub(super) log_size_limit: Option<i64>,
     pub(super) log_max_num: Option<i64>,
     pub(super) write_deadline: Option<i64>,
@@ -175,6 +180,8 @@ impl Settings {
         let options = self.logging(options)?;
         let options = self.addresses(options)?;
         let mut options = self.identity(options);
+        options.stapling.directory =
+            non_empty(jetstream.store_dir.as_ref()).map(|path| Path::new(&path).join("ocsp"));
         options.jetstream = jetstream.into_config(environment.memory_bytes);
         if let Some(operator) = operator {
             operator.into_options(&mut options)?;
@@ -292,6 +299,8 @@ impl Settings {
         set(&mut options.logtime_utc, self.logtime_utc);
         options.log_format = self.log_format.unwrap_or_default();
         options.log_file = non_empty(self.log_file.as_ref());
+        set(&mut options.syslog, self.syslog);
+        options.remote_syslog.clone_from(&self.remote_syslog);
         options.log_size_limit = positive(self.log_size_limit);
         options.log_max_num = positive(self.log_max_num);
         options.max_traced_msg_len = positive(self.max_traced_msg_len);
@@ -353,6 +362,7 @@ impl Settings {
         options.sub_barrier = self.sub_barrier.unwrap_or_default();
         options.allow_non_tls = self.allow_non_tls.unwrap_or(false);
         options.tls = self.tls;
+        options.stapling = self.stapling.unwrap_or_default();
         options.ocsp_cache = self.ocsp_cache.unwrap_or_default();
         options.authorization.present = self.has_authorization;
         let authorization = &mut options.authorization;

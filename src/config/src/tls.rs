@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use ringmesh_base::duration::{self, quote};
+use ringmesh_base::files::decode_text;
 use ringmesh_transport::tls;
 use ringmesh_transport::tls::names::{self, AlgorithmSupport};
 use ringmesh_transport::tls::ocsp::OcspPolicy;
@@ -167,6 +168,7 @@ pub(super) fn read(
             "curve_preferences" => names.read_curves(value, warnings)?,
             "allow_insecure_cipher_suites" => {
                 names.insecure_allowed = boolean("allow_insecure_cipher_suites", value)?;
+                other(key, "allow_insecure_cipher_suites", value, warnings)?;
             }
             "handshake_first" | "first" | "immediate"
                 if matches!(side, Side::Clients | Side::Hubs) =>
@@ -586,5 +588,5 @@ fn check_files(options: &TlsOptions, listed: bool) -> Result<(), String> {
 }
 
 fn is_pem(bytes: &[u8]) -> bool {
-    memchr::memmem::find(bytes, b"-----BEGIN ").is_some()
+    decode_text(bytes).contains("-----BEGIN ")
 }

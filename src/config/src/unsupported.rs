@@ -24,19 +24,42 @@ pub(super) enum KeyStatus {
 
 /// Classifies a key; `name` is its lowercase form.
 pub(super) fn classify(list: &[Unsupported], key: &str, name: &str, node: &Node) -> KeyStatus {
-    match list.iter().find(|refused| refused.keys.contains(&name)) {
+    let key = quote(key);
+    let found = list.iter().find_map(|entry| match entry {
+        Unsupported::Refused { keys, remedy } => keys.contains(&name).then(|| {
+            KeyStatus::Refused(node.error(format!("{key} is not supported yet: {remedy}")))
+        }),
+        Unsupported::IgnoredIn(block) => ignored_keys()
+            .find(|row| row.block == *block && row.names.split(',').any(|other| other == name))
+            .map(|row| {
+                KeyStatus::Ignored(node.warning(&format!("{key} is ignored: {}", row.reason)))
+            }),
+    });
+    match found {
         None => KeyStatus::Unknown,
-        Some(refused) if is_off(&node.value, refused.empty_is_off) => KeyStatus::Disabled,
-        Some(refused) if refused.has_switch && is_switched_off(node) => KeyStatus::Disabled,
-        Some(ignored) if ignored.is_optional => {
-            let text = format!("{} is ignored: {}", quote(key), ignored.remedy);
-            KeyStatus::Ignored(node.warning(&text))
-        }
-        Some(refused) => {
-            let text = format!("{} is not supported yet: {}", quote(key), refused.remedy);
-            KeyStatus::Refused(node.error(text))
-        }
+        Some(_) if is_off(&node.value) => KeyStatus::Disabled,
+        Some(status) => status,
     }
+}
+
+/// A row of the table of options about a key that has no effect.
+struct IgnoredKey {
+    block: &'static str,
+    /// The key and its aliases, separated by commas.
+    names: &'static str,
+    reason: &'static str,
+}
+
+/// Reads the table from which the reference is generated too, so that the two cannot disagree.
+fn ignored_keys() -> impl Iterator<Item = IgnoredKey> {
+    let mut block = "";
+    include_str!("../options.txt").lines().filter_map(move |line| {
+        if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            block = name;
+        }
+        let (names, reason) = line.strip_prefix('-')?.split_once(" | ")?;
+        Some(IgnoredKey { block, names, reason })
+    })
 }
 
 /// The errors for post-quantum keys and account hashes, wherever in `map` they are.
@@ -75,60 +98,32 @@ pub(super) fn check_subject(subject: &str) -> Result<(), String> {
     Err(format!("{name} is not supported yet: write the account's hash into the subject"))
 }
 
-/// Unsupported keys and their remedy.
-pub(super) struct Unsupported {
-    keys: &'static [&'static str],
-    remedy: &'static str,
-    /// An empty block disables the feature, rather than enabling it with defaults.
-    empty_is_off: bool,
-    /// `enabled: false` in the block disables the feature.
-    has_switch: bool,
-    /// The key is ignored with a warning. Otherwise it keeps the server from starting.
-    is_optional: bool,
+/// Keys that a block does not support.
+pub(super) enum Unsupported {
+    /// These keys keep the server from starting.
+    Refused { keys: &'static [&'static str], remedy: &'static str },
+    /// The keys that `options.txt` lists as ignored in the block of this name.
+    IgnoredIn(&'static str),
 }
 
 const fn not_yet(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
-    Unsupported { keys, remedy, empty_is_off: true, has_switch: false, is_optional: false }
-}
-
-const fn ignored(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
-    Unsupported { is_optional: true, ..not_yet(keys, remedy) }
-}
-
-/// For features that an empty block enables.
-const fn not_yet_even_if_empty(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
-    Unsupported { empty_is_off: false, ..not_yet(keys, remedy) }
+    Unsupported::Refused { keys, remedy }
 }
 
 /// Whether the value disables the feature.
-fn is_off(value: &Value, empty_is_off: bool) -> bool {
+fn is_off(value: &Value) -> bool {
     match value {
         Value::Bool(boolean) => !boolean,
         Value::Integer(number) => *number == 0,
         Value::Text(text) => text.is_empty() || text.eq_ignore_ascii_case("disabled"),
         Value::Array(items) => items.is_empty(),
-        Value::Map(map) => empty_is_off && map.is_empty(),
+        Value::Map(map) => map.is_empty(),
         Value::Float(_) | Value::Date(_) => false,
     }
 }
 
-fn is_switched_off(node: &Node) -> bool {
-    node.entries().into_iter().any(|(key, node)| {
-        let is_switch = ["enabled", "enable"].iter().any(|name| key.eq_ignore_ascii_case(name));
-        is_switch && matches!(node.value, Value::Bool(false))
-    })
-}
-
 pub(super) const TOP_LEVEL: &[Unsupported] = &[
-    not_yet_even_if_empty(
-        &["ocsp"],
-        "remove it, responses are not stapled; ocsp_peer checks peers",
-    ),
-    ignored(
-        &["syslog", "remote_syslog"],
-        "use log_file, or let the service manager collect standard error",
-    ),
-    ignored(&["prof_port", "prof_block_rate"], "remove it, and use perf"),
+    Unsupported::IgnoredIn(""),
     not_yet(&["proxies"], "remove it, trusted proxies are not enforced"),
     not_yet(&["allowed_algorithms"], "remove it, only Ed25519 keys are accepted"),
 ];
@@ -140,26 +135,22 @@ pub(super) const USER: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, clients connect directly")];
 
 /// Unsupported keys of an account.
-pub(super) const ACCOUNT: &[Unsupported] =
-    &[ignored(&["nkey"], "remove it, the account is known by its name")];
+pub(super) const ACCOUNT: &[Unsupported] = &[Unsupported::IgnoredIn("accounts")];
+
+/// Unsupported keys of an account's `jetstream` block.
+pub(super) const ACCOUNT_JETSTREAM: &[Unsupported] =
+    &[Unsupported::IgnoredIn("accounts.jetstream")];
 
 /// Unsupported keys of the `gateway` block.
-pub(super) const GATEWAY: &[Unsupported] =
-    &[ignored(&["write_deadline", "write_timeout"], "remove it, the top-level setting applies")];
+pub(super) const GATEWAY: &[Unsupported] = &[Unsupported::IgnoredIn("gateway")];
 
 /// Unsupported keys of `remotes` in the `leafnodes` block.
-pub(super) const LEAF_REMOTES: &[Unsupported] = &[ignored(
-    &["jetstream_cluster_migrate", "js_cluster_migrate"],
-    "remove it, leaders do not move when a hub is lost",
-)];
+pub(super) const LEAF_REMOTES: &[Unsupported] = &[Unsupported::IgnoredIn("leafnodes.remotes")];
 
 /// Unsupported keys of the `jetstream` block.
 pub(super) const JETSTREAM: &[Unsupported] = &[
+    Unsupported::IgnoredIn("jetstream"),
     not_yet(&["tpm"], "set key from an environment variable"),
-    ignored(
-        &["request_queue_limit", "info_queue_limit"],
-        "use max_buffered_msgs, which limits each account's queued requests and messages",
-    ),
 ];
 
 /// Unsupported keys of the authorization block of a cluster.
@@ -169,16 +160,7 @@ pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =
 /// Keys that a `tls` block does not support. Some work in other `tls` blocks, and get here only
 /// where the block's own parser has not taken them.
 pub(super) const TLS: &[Unsupported] = &[
-    ignored(
-        &["verify_and_map", "verify_cert_and_check_known_urls"],
-        "remove it, it applies only to accepted connections",
-    ),
-    ignored(
-        &["handshake_first", "first", "immediate"],
-        "remove it, between servers the handshake comes first",
-    ),
-    ignored(&["connection_rate_limit"], "remove it, only listeners are rate limited"),
-    ignored(&["ocsp_peer"], "remove it, as in nats-server it checks only clients and leaf nodes"),
+    Unsupported::IgnoredIn("tls"),
     not_yet(
         &["cert_store", "cert_match_by", "cert_match", "cert_match_skip_invalid", "ca_certs_match"],
         "use cert_file and key_file",

@@ -919,7 +919,8 @@ fn remove(path: &Path) -> Result<(), String> {
 
 /// Reads the JWT of an account.
 fn read(operator: &OperatorOptions, path: &Path, account: &str) -> Result<Stored, String> {
-    let text = fs::read_to_string(path).map_err(|error| files::os_error(&error))?;
+    let bytes = fs::read(path).map_err(|error| files::os_error(&error))?;
+    let text = files::decode_text(&bytes);
     Ok(Stored::new(operator, decode_for(account, &text)?, &text))
 }
 

@@ -68,7 +68,7 @@ fn paths(tls: &TlsOptions) -> impl Iterator<Item = &String> {
 pub(super) struct CertificateWatch {
     interval: Interval,
     changes: Changes,
-    /// When to try again, if the files were rejected because a certificate is not valid yet.
+    /// When to try again, if the files were rejected for a reason that can pass.
     retry_at: Option<WallTime>,
 }
 

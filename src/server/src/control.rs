@@ -749,8 +749,13 @@ impl Control {
         self.step_events(Some(ringmesh_system_account::Event::Accounts(accounts)));
     }
 
-    /// Switches new connections to certificates whose files have changed.
+    /// Switches new connections to certificates whose files have changed, and ends a server whose
+    /// `ocsp` mode does not let it run with a revoked certificate.
     fn poll_certificates(&self, watch: &mut CertificateWatch) -> Next {
+        if self.derived().tls.staples.demand_shutdown() {
+            tracing::error!("Shutting down, because the OCSP status of a certificate is not good");
+            return Next::End;
+        }
         let renewed = watch.poll(&self.options(), &self.derived().tls, crate::read_clocks().wall);
         if let Some(tls) = renewed {
             self.derived.borrow_mut().tls = tls;
@@ -827,6 +832,7 @@ impl Control {
             tracing::info!("{line}");
         }
         let loaded = self.loaded.borrow();
+        super::log_warnings(&loaded);
         super::warn_of_insecure_tls(&loaded.options);
         self.revocations.configure(&loaded.options);
         self.derived.borrow_mut().accounts = Arc::new(accounts);

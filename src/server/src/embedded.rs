@@ -28,6 +28,11 @@ impl Embedded {
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }
+        if loaded.options.syslog || loaded.options.remote_syslog.is_some() {
+            tracing::warn!(
+                "syslog and remote_syslog are ignored: an embedded server logs through `tracing`"
+            );
+        }
         let (stop, stop_requests) = mpsc::unbounded_channel();
         let (ready, when_ready) = blocking::channel();
         let control = thread::Builder::new()

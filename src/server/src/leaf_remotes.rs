@@ -585,8 +585,9 @@ fn user_key(key: &RemoteCredentials) -> Result<UserKey, String> {
             let failed = |error: &dyn fmt::Display| {
                 format!("Error reading LeafNode Remote Credentials file {path:?}: {error}")
             };
-            let text = std::fs::read_to_string(path).map_err(|error| failed(&error))?;
-            UserKey::from_file(&text).map_err(|error| failed(&error))
+            let bytes = std::fs::read(path).map_err(|error| failed(&error))?;
+            UserKey::from_file(&ringmesh_base::files::decode_text(&bytes))
+                .map_err(|error| failed(&error))
         }
     }
 }

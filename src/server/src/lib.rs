@@ -21,8 +21,8 @@
 //!   `leaf_bindings` and `leaf_proxy`.
 //! - `account_store` and `account_lookup` are the account resolvers, and `callout` queries the auth
 //!   service. `logins` ties their tasks to connections.
-//! - `revocation` checks the certificates of peers by OCSP. `http` is the client that it shares
-//!   with the URL resolver and `leaf_proxy`.
+//! - `revocation` checks the certificates of peers by OCSP, and staples responses to our own.
+//!   `http` is the client that it shares with the URL resolver and `leaf_proxy`.
 //! - `hashing` and `handshakers` are the worker threads for bcrypt and TLS handshakes.
 //!   `fair_queue` orders the work that unauthenticated peers cause.
 //! - `logging` writes the log. [`signals`], [`doctor`] and [`run_store_command`] implement the
@@ -99,7 +99,7 @@ use ringmesh_ring::socket;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
-use crate::logging::{FATAL, LogOptions, Logging};
+use crate::logging::{FATAL, LogOptions, Logging, SyslogOptions};
 use crate::signals::{Signal, SignalListener};
 use account_store::AccountStore;
 use cluster::Cluster;
@@ -125,13 +125,41 @@ pub fn run(loaded: Loaded, program: &str, commit: Option<&str>) -> Result<u8, St
     ringmesh_ring::trim_heap(ringmesh_ring::FreePages::All);
     dedicated::leave_shard_cpus(&loaded.options)?;
     ringmesh_ring::start_heap_thread().map_err(|error| format!("Cannot start thread: {error}"))?;
-    let logging = Logging::install(log_options(&loaded.options))?;
+    let log = log_options(&loaded.options);
+    // The caller has printed the warnings on standard error, which nobody may be reading.
+    let repeats_warnings = log.file.is_some() || log.syslog.is_some();
+    let logging = Logging::install(log)?;
+    if repeats_warnings {
+        log_warnings(&loaded);
+    }
     let ended = serve(loaded, Host::Process { program, commit, logging: &logging });
     if let Err(text) = &ended {
         tracing::error!(target: FATAL, "{text}");
     }
     logging.flush();
     Ok(u8::from(ended.is_err()))
+}
+
+/// `-t`: runs the checks of a start that do not depend on the host, the network or the store, so
+/// that a file can be checked elsewhere, or beside the running server. Returns their warnings.
+///
+/// # Errors
+/// The text that a start would log as fatal.
+pub fn check(options: &Options) -> Result<Vec<String>, String> {
+    prepare(options)?.warnings(options)
+}
+
+/// The steps of a start that change nothing. [`check`] runs them too.
+fn prepare(options: &Options) -> Result<Certificates, String> {
+    listener::check(options)?;
+    Certificates::read(options)
+}
+
+/// Logs the warnings about the file and the flags.
+fn log_warnings(loaded: &Loaded) {
+    for warning in &loaded.warnings {
+        tracing::warn!("{}", warning.replacen("warning: ", "", 1));
+    }
 }
 
 /// What a server runs in.
@@ -156,6 +184,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     };
     let mut identity = Identity::new(loaded.options.server_name.clone(), commit);
     announce(&loaded, &identity);
+    let tls = prepare(&loaded.options)?.activate(&loaded.options, None)?;
     dedicated::check_memory_limit(&loaded.options)?;
     identity.io = IoChoice::make(loaded.options.io)?;
     let (program, logging, signals, stop, ready) = match host {
@@ -185,7 +214,6 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let files =
         files_of(&loaded.options, program, bound, routes_at, websockets_at, monitor.as_ref());
     let (shard_events, receiver) = cluster::shard_events();
-    let tls = Certificates::read(&loaded.options)?;
     let bindings = leaf_bindings::Bindings::load(&loaded.options);
     let runtime =
         control_runtime().map_err(|error| format!("The control thread cannot start: {error}"))?;
@@ -456,7 +484,14 @@ fn files_of(
 
 /// Derives the logging options.
 fn log_options(options: &Options) -> LogOptions {
+    let has_syslog = options.syslog || options.remote_syslog.is_some();
+    let syslog = (has_syslog && options.log_file.is_none()).then(|| {
+        let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+        let tag = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        SyslogOptions { receiver: options.remote_syslog.clone(), tag }
+    });
     LogOptions {
+        syslog,
         file: options.log_file.as_ref().map(Into::into),
         format: options.log_format,
         time: options.logtime,

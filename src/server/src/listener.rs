@@ -46,6 +46,48 @@ impl Drop for Bound {
     }
 }
 
+/// Rejects listeners that could not all be bound, on whichever host.
+///
+/// # Errors
+/// Monitoring has two ports, or two listeners have the same address.
+pub(super) fn check(options: &Options) -> Result<(), String> {
+    if let (Some(http), Some(https)) = (options.http_port, options.https_port) {
+        let shown = |port: u16| if port == 0 { -1 } else { i32::from(port) };
+        let http = shown(http);
+        let https = shown(https);
+        return Err(format!(
+            "Can't start monitoring: can't specify both HTTP ({http}) and HTTPs ({https}) ports"
+        ));
+    }
+    let monitoring = options.http_port.or(options.https_port);
+    let listeners = [
+        Some(("clients", &options.host, options.port)),
+        monitoring.map(|port| ("monitoring", &options.http_host, port)),
+        options.cluster.as_ref().and_then(|block| Some(("cluster", &block.host, block.port?))),
+        options.gateway.as_ref().map(|block| ("gateway", &block.host, block.port)),
+        options.leafnodes.as_ref().map(|block| ("leafnodes", &block.host, block.port)),
+        options.websocket.as_ref().map(|block| ("websocket", &block.host, block.port)),
+        options.mqtt.as_ref().map(|block| ("mqtt", &block.host, block.port)),
+    ];
+    // Port 0 is any free port.
+    let listeners: Vec<_> =
+        listeners.into_iter().flatten().filter(|(.., port)| *port != 0).collect();
+    let is_wildcard = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    for (index, (name, host, port)) in listeners.iter().enumerate() {
+        let clash = listeners[..index].iter().find(|(_, other_host, other_port)| {
+            other_port == port
+                && (other_host == host || is_wildcard(host) || is_wildcard(other_host))
+        });
+        if let Some((other, ..)) = clash {
+            return Err(format!(
+                "{other} and {name} both listen on port {port}, so one would find its address \
+                 already in use: give each its own port"
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Binds the client listener and stores the bound port in `options`.
 ///
 /// # Errors
@@ -259,14 +301,6 @@ const MONITOR_BACKLOG: i32 = 128;
 /// # Errors
 /// The address cannot be resolved or bound.
 pub(super) fn monitor(options: &Options) -> Result<Option<TcpListener>, String> {
-    if let (Some(http), Some(https)) = (options.http_port, options.https_port) {
-        let shown = |port: u16| if port == 0 { -1 } else { i32::from(port) };
-        let http = shown(http);
-        let https = shown(https);
-        return Err(format!(
-            "Can't start monitoring: can't specify both HTTP ({http}) and HTTPs ({https}) ports"
-        ));
-    }
     let Some(port) = options.http_port.or(options.https_port) else { return Ok(None) };
     let host = &options.http_host;
     let listen = || {

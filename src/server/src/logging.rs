@@ -6,6 +6,8 @@
 //!
 //! Invariant: each event is exactly one line, so peer input cannot forge log entries.
 
+mod syslog;
+
 use std::fmt::{self, Write as _};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -27,6 +29,9 @@ use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
+use self::syslog::Syslog;
+pub(crate) use self::syslog::SyslogOptions;
+
 /// The target that makes an error a fatal one: `error!(target: FATAL, "…")`.
 pub(crate) const FATAL: &str = "fatal";
 
@@ -35,6 +40,8 @@ pub(crate) const FATAL: &str = "fatal";
 pub(crate) struct LogOptions {
     /// The file; standard error without one.
     pub(crate) file: Option<PathBuf>,
+    /// The syslog daemon that gets the lines instead of standard error.
+    pub(crate) syslog: Option<SyslogOptions>,
     /// The format of lines.
     pub(crate) format: LogFormat,
     /// Whether lines begin with the time.
@@ -55,6 +62,7 @@ impl Default for LogOptions {
     fn default() -> Self {
         Self {
             file: None,
+            syslog: None,
             format: LogFormat::Text,
             time: true,
             utc: false,
@@ -336,6 +344,7 @@ struct Writer {
     levels: Arc<Levels>,
     zone: TimeZone,
     output: Output,
+    syslog: Option<Syslog>,
     batch: Vec<u8>,
 }
 
@@ -343,7 +352,8 @@ impl Writer {
     fn new(options: LogOptions, levels: Arc<Levels>) -> Result<Self, String> {
         let output = Output::open(options.file.as_deref())?;
         let zone = zone(&options);
-        Ok(Self { options, levels, zone, output, batch: Vec::new() })
+        let syslog = options.syslog.clone().map(Syslog::new);
+        Ok(Self { options, levels, zone, output, syslog, batch: Vec::new() })
     }
 
     fn run(&mut self, receiver: &Receiver<Message>) {
@@ -394,7 +404,27 @@ impl Writer {
         self.append(&Line::new(severity, text));
     }
 
+    /// Sends a line to syslog, if there is one that works. Otherwise adds it to the batch.
     fn append(&mut self, line: &Line) {
+        let start = self.batch.len();
+        self.append_formatted(line);
+        let Some(syslog) = &mut self.syslog else { return };
+        let text = match self.options.format {
+            // A syslog message has the time and the severity in its header.
+            LogFormat::Text => line.text.as_str().into(),
+            LogFormat::Json => String::from_utf8_lossy(self.batch[start..].trim_ascii_end()),
+        };
+        match syslog.send(&line.at.to_zoned(self.zone.clone()), line.severity, &text) {
+            Ok(()) => self.batch.truncate(start),
+            Err(unsent) => {
+                if let Some(warning) = unsent.warning {
+                    self.append_formatted(&Line::new(Severity::Warn, warning));
+                }
+            }
+        }
+    }
+
+    fn append_formatted(&mut self, line: &Line) {
         match self.options.format {
             LogFormat::Text => self.append_text(line),
             LogFormat::Json => self.append_json(line),
@@ -466,6 +496,9 @@ impl Writer {
                     options.file = self.options.file.take();
                 }
             }
+        }
+        if options.syslog != self.options.syslog {
+            self.syslog = options.syslog.clone().map(Syslog::new);
         }
         self.zone = zone(&options);
         self.options = options;

@@ -4,7 +4,7 @@
 //! They are loaded as one set, at startup, on a reload and when their files change. If any file is
 //! invalid, the whole set is rejected, and a running server keeps its old certificates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +18,12 @@ use ringmesh_conn::peer::OutboundTls;
 use ringmesh_conn::route::RouteTls;
 use ringmesh_ring::WallTime;
 use ringmesh_transport::tls::user::ServerNames;
-use ringmesh_transport::tls::{self, Chain, ChainError, TlsAcceptor, TlsConnector, TlsFileError};
+use ringmesh_transport::tls::{
+    self, Chain, ChainError, Identity, TlsAcceptor, TlsConnector, TlsFileError,
+};
 
 use super::certificate_watch::{Fingerprint, blocks};
+use super::revocation::stapling::{Audience, Plan, Staples};
 
 /// Certificates, by kind of connection.
 #[derive(Clone, Default)]
@@ -50,6 +53,8 @@ pub(super) struct Certificates {
     /// Identifies the state of the files when they were read, so that a change is noticed. `None`
     /// if there are no files.
     pub(super) fingerprint: Option<Fingerprint>,
+    /// Keeps the OCSP staples of these certificates current.
+    pub(super) staples: Staples,
     /// The content of each `cert_file`.
     chains: BTreeMap<String, Chain>,
 }
@@ -57,12 +62,12 @@ pub(super) struct Certificates {
 /// Why new files do not replace the certificates in use.
 pub(super) struct Rejection {
     pub(super) reason: String,
-    /// The time at which a certificate that is not valid yet becomes valid.
+    /// When the files may be accepted: a certificate becomes valid, or its responder may be back.
     pub(super) retry_at: Option<WallTime>,
 }
 
 impl Certificates {
-    /// Reads the files that the options name.
+    /// Reads the files that the options name. [`activate`](Self::activate) must follow before use.
     ///
     /// # Errors
     /// A file is missing or invalid.
@@ -78,6 +83,7 @@ impl Certificates {
             // The fingerprint is taken first, so that a change during the reads below causes
             // another reload.
             fingerprint: Fingerprint::read(options),
+            staples: Staples::default(),
             chains: chains(options),
             routes: routes(options)?,
             clients: clients(options.tls.as_ref(), options.allow_non_tls)?,
@@ -93,7 +99,56 @@ impl Certificates {
         })
     }
 
-    /// Reads the certificates that replace these.
+    /// Logs the warnings, and gets the OCSP staples. `earlier` is the set that this one replaces.
+    ///
+    /// # Errors
+    /// A certificate that needs a staple gets none.
+    pub(super) fn activate(
+        mut self,
+        options: &Options,
+        earlier: Option<&Self>,
+    ) -> Result<Self, String> {
+        let plan = Plan::new(self.identities(), &options.stapling)?;
+        for warning in warnings(options, &plan) {
+            tracing::warn!("{warning}");
+        }
+        self.staples = plan.start(earlier.map(|earlier| &earlier.staples))?;
+        Ok(self)
+    }
+
+    /// The warnings that [`activate`](Self::activate) would log.
+    ///
+    /// # Errors
+    /// It would fail, whatever the responders say.
+    pub(super) fn warnings(&self, options: &Options) -> Result<Vec<String>, String> {
+        let plan = Plan::new(self.identities(), &options.stapling)?;
+        Ok(warnings(options, &plan).into_iter().collect())
+    }
+
+    /// The certificates that may get a staple.
+    fn identities(&self) -> impl Iterator<Item = (&Identity, Audience)> {
+        let mut all: Vec<(&[Identity], Audience)> = Vec::new();
+        let clients = [&self.clients, &self.websockets, &self.mqtt].into_iter().flatten();
+        let acceptors = clients.map(|tls| &tls.acceptor).chain(&self.monitor);
+        all.extend(acceptors.map(|acceptor| (acceptor.identities(), Audience::Clients)));
+        all.extend(
+            self.leafnodes.iter().map(|tls| (tls.acceptor.identities(), Audience::LeafNodes)),
+        );
+        if let Some(routes) = &self.routes {
+            all.push((routes.acceptor.identities(), Audience::Routes));
+            all.push((routes.connector.identities(), Audience::Routes));
+        }
+        let inbound = self.gateways.iter().map(|(inbound, _)| inbound.acceptor.identities());
+        let outbound =
+            self.gateways.iter().map(|(_, outbound)| outbound).chain(self.gateway_remotes.values());
+        let outbound = outbound.flat_map(|tls| &tls.connector).map(TlsConnector::identities);
+        all.extend(inbound.chain(outbound).map(|identities| (identities, Audience::Gateways)));
+        all.into_iter().flat_map(|(identities, audience)| {
+            identities.iter().map(move |identity| (identity, audience))
+        })
+    }
+
+    /// Reads and activates the certificates that replace these.
     ///
     /// # Errors
     /// As [`read`](Self::read), and if a changed chain is malformed, expired or not yet valid at
@@ -101,10 +156,10 @@ impl Certificates {
     /// of all others.
     pub(super) fn renew(&self, options: &Options, now: WallTime) -> Result<Self, Rejection> {
         let renewed = Self::read(options).map_err(|reason| Rejection { reason, retry_at: None })?;
-        let now = now.since_epoch().as_secs().cast_signed();
+        let seconds = now.since_epoch().as_secs().cast_signed();
         for (file, chain) in &renewed.chains {
             if self.chains.get(file) != Some(chain)
-                && let Err(error) = chain.check(now)
+                && let Err(error) = chain.check(seconds)
             {
                 let retry_at = match error {
                     ChainError::NotYetValid(_, at) => u32::try_from(at.timestamp()).ok(),
@@ -115,8 +170,21 @@ impl Certificates {
                 return Err(Rejection { reason: format!("tls: {file}: {error}"), retry_at });
             }
         }
-        Ok(renewed)
+        let retry_at = Some(now + STAPLE_RETRY_INTERVAL);
+        renewed.activate(options, Some(self)).map_err(|reason| Rejection { reason, retry_at })
     }
+}
+
+/// When to load changed files again, if their certificates have got no staple.
+const STAPLE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The warnings about the files, each once, although blocks often share their files.
+fn warnings(options: &Options, plan: &Plan<'_>) -> BTreeSet<String> {
+    let bundles: BTreeSet<&Path> =
+        blocks(options).filter_map(|tls| tls.ca_file.as_ref()).map(Path::new).collect();
+    // A pipe can be read only once.
+    let bundles = bundles.into_iter().filter(|file| file.is_file());
+    bundles.flat_map(tls::damaged_authorities).chain(plan.warnings.iter().cloned()).collect()
 }
 
 /// Reads the certificate chains by path. Omits unreadable files, which the acceptors and connectors

@@ -32,10 +32,10 @@ impl Row {
         !matches!(self.status, "rejected" | "ignored")
     }
 
-    /// The error of a configuration that sets `name` in this block, if any.
-    fn load(&self, name: &str, value: &str) -> String {
+    /// The error of a configuration that sets `name` in this block, or else its warnings.
+    fn load(&self, name: &str, value: &str) -> Result<String, String> {
         let text = self.template.replace('@', &format!("{name}: {value}"));
-        load_text(text.as_bytes()).err().unwrap_or_default()
+        load_text(text.as_bytes()).map(|loaded| loaded.warnings.concat())
     }
 }
 
@@ -101,23 +101,31 @@ fn named_tests_exist_and_use_their_option() {
     assert_none(&problems);
 }
 
+/// The blocks and keys in the table below a heading of a page.
+fn listed(page: &str, heading: &str) -> BTreeSet<(String, String)> {
+    let page = std::fs::read_to_string(root().join("docs/reference").join(page)).unwrap();
+    let section = page.split_once(heading).unwrap().1.split("\n#").next().unwrap();
+    let mut listed = BTreeSet::new();
+    for line in section.lines().filter(|line| line.starts_with('|') && line.contains('`')) {
+        let cells: Vec<_> = line.split('|').collect();
+        let block = cells[1].split('`').nth(1).unwrap_or_default();
+        listed.extend(cells[2].split('`').skip(1).step_by(2).map(|key| (block.into(), key.into())));
+    }
+    listed
+}
+
 #[test]
 fn the_documentation_lists_exactly_the_rejected_and_ignored_options() {
-    let page = std::fs::read_to_string(root().join("docs/reference/differences.md")).unwrap();
-    for (status, heading) in
-        [("rejected", "### Rejected options"), ("ignored", "### Ignored options")]
-    {
-        let section = page.split_once(heading).unwrap().1.split("\n#").next().unwrap();
-        let mut listed = BTreeSet::new();
-        for line in section.lines().filter(|line| line.starts_with('|') && line.contains('`')) {
-            let cells: Vec<_> = line.split('|').collect();
-            let block = cells[1].split('`').nth(1).unwrap_or_default();
-            listed.extend(cells[2].split('`').skip(1).step_by(2).map(|key| (block, key)));
-        }
-        let rows = rows().into_iter().filter(|row| row.status == status);
-        let expected: BTreeSet<_> = rows.map(|row| (row.block, row.names[0])).collect();
-        assert_eq!(listed, expected, "{heading}");
-    }
+    let keys = |is_wanted: fn(&Row) -> bool| -> BTreeSet<(String, String)> {
+        let rows = rows().into_iter().filter(is_wanted);
+        rows.map(|row| (row.block.into(), row.names[0].into())).collect()
+    };
+    let rejected = listed("differences.md", "### Rejected options");
+    assert_eq!(rejected, keys(|row| row.status == "rejected"));
+    // Some keys of `tls` work in one block, and are ignored in another.
+    let partly = keys(|row| row.block == "tls" && row.is_tested());
+    let ignored = &listed("options.md", "## Ignored options") - &partly;
+    assert_eq!(ignored, keys(|row| row.status == "ignored"));
 }
 
 #[test]
@@ -127,11 +135,14 @@ fn configuration_keys_are_known_rejected_or_ignored_as_listed() {
         for name in &row.names {
             // `limits` is known only as a block.
             let value = if *name == "limits" { "{}" } else { "1" };
-            let error = row.load(name, if row.is_tested() { value } else { row.rest });
+            let loaded = row.load(name, if row.is_tested() { value } else { row.rest });
+            let error = loaded.clone().err().unwrap_or_default();
             let is_rejected = error.contains(&format!("\"{name}\" is not supported yet"));
             let is_as_listed = match row.status {
                 "rejected" => is_rejected,
-                "ignored" => error.is_empty(),
+                "ignored" => {
+                    loaded.is_ok_and(|text| text.contains(name) && text.contains("ignored"))
+                }
                 _ => !is_rejected && !error.to_lowercase().contains("unknown field"),
             };
             if !is_as_listed {

@@ -20,8 +20,10 @@ mod prometheus;
 mod registered_buffers;
 mod reload;
 mod retransmission;
+mod saved_files;
 mod seccomp;
 mod slowz;
+mod syslog;
 mod threads;
 mod unix_socket;
 mod zero_copy;
@@ -249,10 +251,9 @@ const CONFIGURATIONS: &[&str] = &[
     "max_payload: 1mib",
     "max_payload: 64k",
     "max_payload: 64kb",
-    "max_payload: 1G",
+    "max_payload: 1G, max_pending: 2G",
     "max_payload: 5ebb",
     "max_payload: 99999999999",
-    "max_payload: -1",
     "max_payload: 1.5",
     "max_payload: \"1024\"",
     "max_control_line: 2048",

@@ -308,15 +308,15 @@ fn claims_error(error: &serde_json::Error) -> JwtError {
     JwtError::Claims(error.to_string().into())
 }
 
-/// Strips the `-----BEGIN` decoration that `nsc` writes.
+/// The JWT in a text that may also have the `-----BEGIN` decoration that `nsc` writes, and remarks.
 #[must_use]
 pub fn undecorated(text: &str) -> &str {
-    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    match lines.next() {
-        Some(first) if first.starts_with("---") => lines.next().unwrap_or_default(),
-        Some(first) => first,
-        None => "",
-    }
+    let lines = || text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty());
+    let mut armored = lines().skip_while(|line| !line.starts_with("---"));
+    // Every JWT begins with `eyJ`, the base64 of the `{"` that opens its header.
+    let is_jwt = |line: &&str| line.starts_with("eyJ");
+    let found = armored.find(is_jwt).or_else(|| lines().find(is_jwt));
+    found.or_else(|| lines().find(|line| !line.starts_with("---"))).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use ringmesh_base::duration::quote;
 use super::AccountOptions;
 use crate::keys::ConfigReader;
 use crate::syntax::tree::{ConfigError, Node, Value};
+use crate::unsupported;
 
 impl ConfigReader {
     pub(crate) fn account_jetstream(&mut self, account: &mut AccountOptions, node: &Node) {
@@ -24,6 +25,11 @@ impl ConfigReader {
                 let limits = &mut account.storage;
                 let mut wrong = node.entries().into_iter().filter_map(|(k, v)| limit(limits, k, v));
                 self.errors.extend(wrong.next());
+                for (key, value) in node.entries() {
+                    if key.eq_ignore_ascii_case("cluster_traffic") {
+                        self.unknown(key, "cluster_traffic", value, unsupported::ACCOUNT_JETSTREAM);
+                    }
+                }
                 Ok(true)
             }
             other @ (Value::Integer(_) | Value::Float(_) | Value::Date(_) | Value::Array(_)) => {

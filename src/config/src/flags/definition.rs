@@ -78,10 +78,6 @@ pub(super) struct Cli {
     pub(super) version: bool,
 
     // Unsupported flags of nats-server, accepted only with a value that disables the feature.
-    #[arg(short, long, hide = true)]
-    pub(super) syslog: bool,
-    #[arg(short, long = "remote_syslog", hide = true)]
-    pub(super) remote_syslog: Option<String>,
     #[arg(long, hide = true)]
     pub(super) profile: Option<i64>,
     #[arg(long = "test_reload", hide = true)]
@@ -138,6 +134,12 @@ pub struct Flags {
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     #[arg(help_heading = LOGGING)]
     pub(super) log: Option<String>,
+    /// Log to this host's syslog daemon
+    #[arg(short, long, help_heading = LOGGING)]
+    pub(super) syslog: Option<bool>,
+    /// Log to a syslog receiver, such as udp://host:514
+    #[arg(short, long, value_name = "URL", help_heading = LOGGING)]
+    pub(super) remote_syslog: Option<String>,
     /// Format of log lines: text (default) or json
     #[arg(long, value_name = "FORMAT", value_parser = LogFormat::parse, help_heading = LOGGING)]
     pub(super) log_format: Option<LogFormat>,

@@ -24,6 +24,8 @@ use super::feature::Feature;
 use super::redact::redact;
 use super::settings::Settings;
 use super::signal::SignalRequest;
+use super::suspicious::unexpanded;
+use super::syslog::SyslogReceiver;
 use super::tls::TlsFlags;
 use definition::Cli;
 
@@ -68,6 +70,7 @@ impl Flags {
         over(&mut settings.pid_file, &self.pid);
         over(&mut settings.ports_file_dir, &self.ports_file_dir);
         over(&mut settings.log_file, &self.log);
+        over(&mut settings.syslog, &self.syslog);
         over(&mut settings.log_size_limit, &self.log_size_limit);
         over(&mut settings.max_traced_msg_len, &self.max_traced_msg_len);
         over(&mut settings.shards, &self.shards);
@@ -82,12 +85,15 @@ impl Flags {
         over(&mut settings.jetstream.store_dir, &self.store_dir);
         self.check_features()?;
         self.check_credentials(settings)?;
+        if let Some(url) = &self.remote_syslog {
+            settings.remote_syslog = SyslogReceiver::parse(url)?;
+        }
         self.apply_tls(settings)?;
         self.apply_to_cluster(&mut settings.cluster)
     }
 
     /// Rejects a flag that needs a feature which this build lacks.
-    pub(super) fn check_features(&self) -> Result<(), String> {
+    fn check_features(&self) -> Result<(), String> {
         if self.jetstream == Some(true) && !Feature::JetStream.is_built() {
             return Err(Feature::JetStream.missing("--jetstream") + ", or remove the flag");
         }
@@ -228,7 +234,7 @@ fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
 /// The parsed command line.
 #[derive(Debug, PartialEq)]
 pub(super) enum CommandLine {
-    /// Start, or with `check` only read the file. `warnings` name the flags that are ignored.
+    /// Start, or with `check` stop short of that. `warnings` are about the flags.
     Run { flags: Box<Flags>, config: Option<String>, check: bool, warnings: Vec<String> },
     /// `--signal`.
     Signal(SignalRequest),
@@ -280,22 +286,26 @@ pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
     } else if let Some(signal) = cli.signal.as_ref().filter(|text| !text.is_empty()) {
         SignalRequest::parse(signal).map_or_else(CommandLine::Failed, CommandLine::Signal)
     } else {
-        let warnings = ignored(&cli);
+        let warnings = warnings(&cli);
         let config = cli.config.filter(|path| !path.is_empty());
         CommandLine::Run { flags: Box::new(cli.flags), config, check: cli.check, warnings }
     }
 }
 
-/// A warning for each flag that enables an unsupported feature.
-fn ignored(cli: &Cli) -> Vec<String> {
-    const LOG: &str = "use -l, or let the service manager collect the log";
-    let flags = [
-        ("syslog", cli.syslog, LOG),
-        ("remote_syslog", cli.remote_syslog.as_ref().is_some_and(|url| !url.is_empty()), LOG),
-        ("profile", cli.profile.is_some_and(|port| port != 0), "leave it out, and use perf"),
-    ];
-    let given = flags.into_iter().filter(|(_, is_given, _)| *is_given);
-    given.map(|(flag, _, remedy)| format!("warning: flag -{flag} is ignored: {remedy}")).collect()
+/// A warning for each flag that is ignored, or whose value is hardly meant.
+fn warnings(cli: &Cli) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if cli.profile.is_some_and(|port| port != 0) {
+        warnings.push("warning: flag -profile is ignored: leave it out, and use perf".to_owned());
+    }
+    let Flags { store_dir, log, pid, ports_file_dir, .. } = &cli.flags;
+    let paths =
+        [("store_dir", store_dir), ("log", log), ("pid", pid), ("ports_file_dir", ports_file_dir)];
+    for (flag, path) in paths {
+        let doubt = path.as_deref().and_then(unexpanded);
+        warnings.extend(doubt.map(|doubt| format!("warning: flag -{flag} {doubt}")));
+    }
+    warnings
 }
 
 /// The command as it is documented, with switches that show no value.

@@ -15,7 +15,8 @@ use crate::cluster::route_url::RouteUrl;
 use crate::compression::CompressionSettings;
 use crate::keys::{ConfigReader, decode};
 use crate::options::Options;
-use crate::syntax::tree::{Node, Position, Value, ValueKind};
+use crate::syntax::parser::clean;
+use crate::syntax::tree::{ConfigError, Node, Position, Value, ValueKind};
 use crate::tls::{Side, TlsOptions};
 use crate::unsupported;
 
@@ -176,7 +177,7 @@ impl ConfigReader {
                 "url" | "urls" => remote.urls = self.hub_urls(value),
                 "account" | "local" => remote.account = self.take(decode(value)),
                 "credentials" | "creds" => {
-                    remote.key = self.take(decode(value)).map(RemoteCredentials::File);
+                    remote.key = self.take(expanded_path(value)).map(RemoteCredentials::File);
                 }
                 "nkey" | "seed" => remote.key = self.hub_seed(value),
                 "deny_imports" | "deny_import" => remote.deny_imports = self.hub_denials(value),
@@ -232,6 +233,19 @@ impl ConfigReader {
         let read = RouteUrl::parse_with_port(text, HUB_PORT_DEFAULT)
             .map_err(|error| error.describe(text, "leafnode", "nats-leaf://host:7422"));
         self.take(read.map_err(|text| node.error(text)))
+    }
+}
+
+/// Expands `$NAME`, `${NAME}` and a leading `~`, which nats-server does for this one path. As
+/// there, a variable that is not set is empty.
+fn expanded_path(node: &Node) -> Result<String, ConfigError> {
+    let path: String = decode(node)?;
+    let variable = |name: &str| Some(std::env::var(name).unwrap_or_default());
+    let path = shellexpand::env_with_context_no_errors(&path, variable);
+    let Some(rest) = path.strip_prefix('~') else { return Ok(path.into_owned()) };
+    match std::env::var("HOME") {
+        Ok(home) if !home.is_empty() => Ok(clean(&format!("{home}/{rest}"))),
+        Ok(_) | Err(_) => Err(node.error("cannot expand ~ without $HOME: write the absolute path")),
     }
 }
 

@@ -17,7 +17,7 @@ use super::options::Options;
 use super::resolver::Resolver;
 use super::settings::Settings;
 use super::tls::{HandshakeFirst, TlsOptions};
-use super::{JetStreamConfig, Loaded, finish_file, read_file};
+use super::{JetStreamConfig, Loaded, StaplingOptions, finish_file, read_file};
 
 /// A validated reload.
 #[derive(Clone, Debug)]
@@ -87,6 +87,8 @@ pub enum ChangedOption {
     TlsPinnedCerts,
     /// `tls.handshake_first`
     TlsHandshakeFirst,
+    /// `ocsp`
+    Stapling,
     /// `ocsp_cache`
     OcspCache,
     /// `max_control_line`
@@ -147,6 +149,8 @@ pub enum ChangedOption {
     PortsFileDir,
     /// `log_file`
     LogFile,
+    /// `syslog` or `remote_syslog`
+    Syslog,
     /// `write_deadline`
     WriteDeadline,
     /// `max_traced_msg_len`
@@ -355,6 +359,14 @@ impl Changes {
         let seconds = |options: &Options| options.authorization.timeout.as_secs_f64();
         self.record(O::AuthTimeout, "authorization timeout", seconds(old), seconds(new));
         self.tls(old, new)?;
+        if old.stapling
+            != (StaplingOptions {
+                directory: old.stapling.directory.clone(),
+                ..new.stapling.clone()
+            })
+        {
+            self.add(O::Stapling, "Reloaded: OCSP");
+        }
         self.record(
             O::MaxControlLine,
             "max_control_line",
@@ -393,6 +405,11 @@ impl Changes {
             text(&new.ports_file_dir),
         );
         self.record(O::LogFile, "log_file", text(&old.log_file), text(&new.log_file));
+        self.record(O::Syslog, "syslog", old.syslog, new.syslog);
+        let receiver = |options: &Options| {
+            options.remote_syslog.as_ref().map(ToString::to_string).unwrap_or_default()
+        };
+        self.record(O::Syslog, "remote_syslog", receiver(old), receiver(new));
         let number = |max: Option<u64>| max.unwrap_or(0);
         require_unchanged("LogSizeLimit", number(old.log_size_limit), number(new.log_size_limit))?;
         require_unchanged("LogMaxFiles", number(old.log_max_num), number(new.log_max_num))?;

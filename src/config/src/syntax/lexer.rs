@@ -113,6 +113,11 @@ impl<'a> Lexer<'a> {
         }
     }
 
+    /// Whether the character that was read last is a letter.
+    pub(crate) fn is_after_letter(&self) -> bool {
+        self.input[..self.at].last().is_some_and(u8::is_ascii_alphabetic)
+    }
+
     fn step(&mut self) -> Step {
         match self.state {
             LexState::Top => self.top(),
@@ -276,7 +281,16 @@ impl Lexer<'_> {
                 _ => self.bump(),
             };
         }
-        let key = self.emit_key(then);
+        let mut key = self.emit_key(then);
+        // A backslash in a key is literal, as in the account `"CORP\new"`. But a JSON encoder
+        // writes the mapping of `a.>` as `"a.\u003e"`.
+        if let Ok(Some(Spanned { token: Token::Key(name), .. })) = &mut key
+            && quote == '"'
+            && (name.contains("\\u") || name.contains("\\/"))
+            && let Some(decoded) = unescape_json(name)
+        {
+            *name = decoded;
+        }
         self.bump();
         self.mark_here();
         key
@@ -524,6 +538,11 @@ impl Lexer<'_> {
             'r' => b'\r',
             '"' => b'"',
             '\\' => b'\\',
+            // nats-server lacks the remaining escapes of JSON, although Go's encoder writes them.
+            '/' => b'/',
+            'b' => 0x08,
+            'f' => 0x0c,
+            'u' => return self.unicode_escape(text),
             c => {
                 return Err(self.error(format!(
                     "Invalid escape character '{}'. Only the following escape characters are \
@@ -536,6 +555,22 @@ impl Lexer<'_> {
         // Move the mark past the escape. This only matters for a file that ends right here, inside
         // a quoted string: `unexpected_end` then finds no text after the mark, and ends the file
         // without an error.
+        self.mark = self.at;
+        Ok(())
+    }
+
+    /// Decodes the rest of `\u003e`, or of a surrogate pair, which is two such escapes.
+    fn unicode_escape(&mut self, text: &mut Vec<u8>) -> Result<(), LexError> {
+        let start = self.at - 2;
+        let decoded = [6, 12].into_iter().find_map(|length| {
+            let escapes = self.input.get(start..start + length)?;
+            Some((length, unescape_json(&utf8(escapes))?))
+        });
+        let Some((length, character)) = decoded else {
+            return Err(self.error("Expected four hexadecimal digits after '\\u'".into()));
+        };
+        text.extend_from_slice(character.as_bytes());
+        self.at = start + length;
         self.mark = self.at;
         Ok(())
     }
@@ -873,6 +908,11 @@ pub(crate) fn utf8(bytes: &[u8]) -> String {
         text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
     }
     text
+}
+
+/// Decodes the content of a JSON string.
+fn unescape_json(text: &str) -> Option<String> {
+    serde_json::from_str(&format!("\"{text}\"")).ok()
 }
 
 fn shown(c: char) -> String {

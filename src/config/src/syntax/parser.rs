@@ -11,9 +11,10 @@ use std::io::Read as _;
 use std::sync::Arc;
 
 use jiff::civil::DateTime;
-use ringmesh_base::files::os_error;
+use ringmesh_base::files::{decode_text, os_error};
 
-use super::lexer::{Lexer, Spanned, Token};
+use super::TYPOGRAPHIC_QUOTES;
+use super::lexer::{LexError, Lexer, Spanned, Token};
 use super::tree::{Map, Node, Position, Value, insert};
 
 /// Maximum nesting depth. Real configurations stay below ten.
@@ -72,11 +73,22 @@ pub(crate) fn parse_file(path: &str, inputs: &Inputs<'_>) -> Result<Map, String>
 }
 
 fn parse_included(path: &str, budget: &mut Budget<'_>, depth: usize) -> Result<Map, String> {
-    let text = (budget.inputs.read_file)(path)?;
+    let bytes = (budget.inputs.read_file)(path)?;
+    let text = decode_text(&bytes);
     if budget.files.insert(path.to_owned()) {
         budget.nodes_max += text.len() * NODES_PER_BYTE;
     }
-    budget.enter_source(|budget| Parser::new(&text, path, depth, budget).run())
+    let parsed =
+        budget.enter_source(|budget| Parser::new(text.as_bytes(), path, depth, budget).run());
+    parsed.map_err(|error| {
+        if !text.contains('\0') {
+            return error;
+        }
+        format!(
+            "{error}: {path} has NUL bytes, as UTF-16 without a byte order mark does: save it as \
+             UTF-8"
+        )
+    })
 }
 
 /// The limits and the state that all files of one configuration share.
@@ -127,10 +139,36 @@ enum Context {
     Array(Vec<Node>),
 }
 
+/// A value that the lexer may have ended sooner than its author meant.
+#[derive(Clone, Copy)]
+enum Misread {
+    /// The `1.5` of `1.5MB`, or the `64` of `64 MB`.
+    Number,
+    /// The first word between typographic quotes.
+    Quoted,
+}
+
+impl Misread {
+    fn of(token: &Token) -> Option<Self> {
+        if matches!(token, Token::Integer(_) | Token::Float(_)) {
+            return Some(Self::Number);
+        }
+        matches!(token, Token::Text(text) if text.starts_with(TYPOGRAPHIC_QUOTES))
+            .then_some(Self::Quoted)
+    }
+}
+
 struct Key {
     name: String,
     line: u32,
     column: u32,
+}
+
+/// The value of a variable.
+struct Found {
+    node: Node,
+    /// The value is a list that was written without brackets, as `a,b`.
+    is_sequence: bool,
 }
 
 struct Parser<'t, 'b, 'w> {
@@ -165,11 +203,9 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         // Whether the previous token was a key, which is an error if the text ends before its
         // value.
         let mut key_is_last = false;
+        let mut previous = None;
         loop {
-            let spanned = self
-                .lexer
-                .next()
-                .map_err(|e| format!("Parse error on line {}: '{}'", e.line, e.text))?;
+            let spanned = self.lexer.next().map_err(|error| self.explain(&error, previous))?;
             if spanned.token == Token::End {
                 if key_is_last {
                     let Spanned { line, column, .. } = spanned;
@@ -180,8 +216,29 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
             // The lexer reports a stray closing brace as the key `}`. That is allowed at the end of
             // the text, where it closes a JSON file.
             key_is_last = matches!(&spanned.token, Token::Key(name) if name != "}");
+            previous = Misread::of(&spanned.token).map(|kind| (kind, spanned.line, spanned.column));
             self.take(spanned)?;
         }
+    }
+
+    /// nats-server's message for a lexical error. If the value before it is the likely cause, a
+    /// second line has its position and the remedy.
+    fn explain(&self, error: &LexError, previous: Option<(Misread, u32, u32)>) -> String {
+        let text = format!("Parse error on line {}: '{}'", error.line, error.text);
+        let Some((kind, line, column)) = previous else { return text };
+        let remedy = match kind {
+            Misread::Number if self.lexer.is_after_letter() => {
+                "a size is a whole number with its unit right behind it, such as 1536KB or 64MB, \
+                 and a duration goes in quotes, such as \"1.5s\""
+            }
+            Misread::Number => return text,
+            Misread::Quoted => "typographic quotes do not quote: use \"straight\" ones",
+        };
+        // The text of an environment variable has no file, and its caller names the variable.
+        if self.file.is_empty() {
+            return format!("{text}: {remedy}");
+        }
+        format!("{text}\n{}:{line}:{column}: {remedy}", self.file)
     }
 
     fn into_root(mut self) -> Map {
@@ -268,7 +325,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         let found = self.look_up(name).map_err(|e| {
             format!("variable reference for '{name}' on line {line} could not be parsed: {e}")
         })?;
-        let mut node = found.ok_or_else(|| {
+        let Found { mut node, is_sequence } = found.ok_or_else(|| {
             format!("variable reference for '{name}' on line {line} can not be found")
         })?;
         node.variable = Some(name.into());
@@ -276,15 +333,23 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         self.check_depth(extent.levels, line)?;
         node.order = self.budget.add_nodes(extent.nodes)?;
         node.position = Position { file: self.file.clone(), line, column };
+        // In `routes: [$PEERS]`, each URL of the variable is an entry of the surrounding list.
+        if is_sequence && let Some(Context::Array(into)) = self.contexts.last_mut() {
+            node.set_position(&node.position.clone());
+            if let Value::Array(items) = node.value {
+                into.extend(items);
+            }
+            return Ok(());
+        }
         self.store(node)
     }
 
     /// A variable's value: from the open maps, innermost first, then from the environment.
-    fn look_up(&mut self, name: &str) -> Result<Option<Node>, String> {
+    fn look_up(&mut self, name: &str) -> Result<Option<Found>, String> {
         let position = Position { file: self.file.clone(), line: 0, column: 0 };
         if name.starts_with(BCRYPT_PREFIX) {
             let value = Value::Text(format!("${name}"));
-            return Ok(Some(Node::new(value, position, 0)));
+            return Ok(Some(Found { node: Node::new(value, position, 0), is_sequence: false }));
         }
         for context in self.contexts.iter_mut().rev() {
             if let Context::Map(map) = context
@@ -294,28 +359,51 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
                 // field.
                 node.used = true;
                 let copy = Node::new(node.value.clone(), position, 0);
-                return Ok(Some(copy));
+                return Ok(Some(Found { node: copy, is_sequence: false }));
             }
         }
-        let Some(mut node) = self.environment(name)? else { return Ok(None) };
-        node.set_position(&position);
-        Ok(Some(node))
+        let Some(mut found) = self.environment(name)? else { return Ok(None) };
+        found.node.set_position(&position);
+        Ok(Some(found))
     }
 
     /// An environment variable's text, parsed as a value is.
-    fn environment(&mut self, name: &str) -> Result<Option<Node>, String> {
+    fn environment(&mut self, name: &str) -> Result<Option<Found>, String> {
         if self.budget.variables.iter().any(|open| open == name) {
             return Err(format!("variable reference cycle for '{name}'"));
         }
         let Some(text) = (self.budget.inputs.variable)(name) else { return Ok(None) };
         self.budget.variables.push(name.to_owned());
-        let text = format!("{ENVIRONMENT_KEY}={text}");
-        let depth = self.depth + self.contexts.len();
-        let parsed = self
-            .budget
-            .enter_source(|budget| Parser::new(text.as_bytes(), "", depth, budget).run());
+        let found = self.environment_value(&text);
         self.budget.variables.pop();
-        Ok(parsed?.remove(ENVIRONMENT_KEY))
+        found
+    }
+
+    /// nats-server takes the first value of `a,b`, and silently drops the rest. That would lose
+    /// routes and deny rules, and cut a password short.
+    fn environment_value(&mut self, text: &str) -> Result<Option<Found>, String> {
+        let depth = self.depth + self.contexts.len();
+        let mut parse = |value: &str| {
+            let text = format!("{ENVIRONMENT_KEY}={value}");
+            self.budget.enter_source(|budget| Parser::new(text.as_bytes(), "", depth, budget).run())
+        };
+        let error = match parse(text) {
+            Ok(mut map) if map.len() <= 1 => {
+                let node = map.remove(ENVIRONMENT_KEY);
+                return Ok(node.map(|node| Found { node, is_sequence: false }));
+            }
+            Ok(_) => "it has more than one value: put it in quotes, or separate the entries of a \
+                      list by commas"
+                .to_owned(),
+            Err(error) => error,
+        };
+        if text.contains([',', '\n'])
+            && let Ok(mut map) = parse(&format!("[{text}\n]"))
+            && let Some(node) = map.remove(ENVIRONMENT_KEY).filter(|_| map.is_empty())
+        {
+            return Ok(Some(Found { node, is_sequence: true }));
+        }
+        Err(error)
     }
 }
 

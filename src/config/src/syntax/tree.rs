@@ -152,7 +152,19 @@ impl Node {
     /// The error for a value of the wrong type, with a remedy if there is an obvious one.
     pub(crate) fn not_a(&self, expected: ValueKind) -> ConfigError {
         let found = self.value.kind();
+        if let (Some(variable), ValueKind::List) = (&self.variable, found) {
+            return self.error(format!(
+                "expected {expected}, got a list from ${variable}: if its commas are part of the \
+                 value, put the value in quotes"
+            ));
+        }
+        let is_digit = |c: char| c.is_ascii_digit();
+        let is_quoted_number =
+            matches!(&self.value, Value::Text(text) if text.starts_with(is_digit));
         let remedy = match (expected, found) {
+            (ValueKind::Number, _) if is_quoted_number => {
+                ": write a whole number without quotes, such as 4222 or 64MB"
+            }
             (ValueKind::String, ValueKind::List | ValueKind::Block) => "",
             // The lexer takes an unquoted password such as `1234` or `yes` for another type.
             (ValueKind::String, _) => ": put the value in quotes",

@@ -8,12 +8,11 @@ fn check(text: &str) -> Vec<String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
     let args = ["ringmesh", "-t", "-c", file.path().to_str().unwrap()];
-    let Invocation::Exit { stderr, code, .. } = command_line(args.map(Into::into).into_iter())
-    else {
-        panic!("-t exits");
+    let loaded = match command_line(args.map(Into::into).into_iter()) {
+        Invocation::Check(loaded) => loaded,
+        other => panic!("{text}: {other:?}"),
     };
-    assert_eq!(code, 0, "{text}: {stderr}");
-    let warnings = stderr.lines().filter_map(|line| line.split_once(": warning: "));
+    let warnings = loaded.warnings.iter().filter_map(|line| line.split_once(": warning: "));
     warnings.map(|(_, warning)| warning.to_owned()).collect()
 }
 
@@ -21,7 +20,7 @@ fn check(text: &str) -> Vec<String> {
 fn an_ignored_setting_fails_neither_the_check_nor_startup() {
     for (text, key) in [
         ("prof_port: 65432", "prof_port"),
-        ("syslog: true", "syslog"),
+        ("accounts { A { jetstream { cluster_traffic: owner } } }", "cluster_traffic"),
         ("accounts { A { nkey: AX } }", "nkey"),
         ("jetstream { request_queue_limit: 5 }", "request_queue_limit"),
         ("authorization { token: t, permissions { publish: a } }", "permissions"),
@@ -30,11 +29,12 @@ fn an_ignored_setting_fails_neither_the_check_nor_startup() {
         assert!(matches!(&check(text)[..], [warning] if warning.starts_with(&start)), "{text}");
         assert!(load_text(text.as_bytes()).unwrap().warnings[0].contains(&start), "{text}");
     }
-    let Invocation::Run(loaded) = command_line(["ringmesh", "-s"].map(Into::into).into_iter())
+    let Invocation::Run(loaded) =
+        command_line(["ringmesh", "--profile=1"].map(Into::into).into_iter())
     else {
-        panic!("-s starts the server");
+        panic!("--profile starts the server");
     };
-    assert!(loaded.warnings[0].starts_with("warning: flag -syslog is ignored"));
+    assert!(loaded.warnings[0].starts_with("warning: flag -profile is ignored"));
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn the_check_names_each_setting_that_differs() {
         (&format!("jetstream: on\n{remote}"), &["jetstream"]),
         (&format!("jetstream {{ extension_hint: no_extend }}\n{remote}"), &[]),
         ("accounts { A { jetstream { max_ack_pending: 5 } } }", &["max_ack_pending"]),
-        ("default_js_domain { A: \"\", B: hub }", &[]),
+        ("accounts: [A, B], default_js_domain { A: \"\", B: hub }", &[]),
         ("authorization { users: [{user: a}], default_permissions { publish: a } }", &[]),
     ] {
         let warnings = check(text);

@@ -16,6 +16,8 @@ const PAIRS: &[(&str, &str)] = &[
     ("--client_advertise \"c:7\"", "client_advertise: \"c:7\""),
     ("--ports_file_dir d", "ports_file_dir: d"),
     ("--log l", "log_file: l"),
+    ("--syslog", "syslog: on"),
+    ("--remote_syslog tcp://h:5", "remote_syslog: \"tcp://h:5\""),
     ("--logtime=false", "logtime: off"),
     ("--logtime_utc", "logtime_utc: on"),
     ("--log_format json", "log_format: json"),

@@ -270,7 +270,7 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
     ("http: \"[::1]\"", "x.conf:1:0: could not parse address string \"[::1]\""),
     (
         "ping_interval: 2m",
-        "x.conf:1:0: invalid use of field \"ping_interval\": ping_interval should be converted to a duration",
+        "x.conf:1:0: invalid use of field \"ping_interval\": ping_interval should be converted to a duration\nx.conf:1:0: warning: \"ping_interval\" is 2000000 seconds, because without quotes m means million: write \"2m\" for minutes",
     ),
     (
         "ping_interval: \"5\"",

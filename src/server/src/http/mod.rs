@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::LazyLock;
 
 use data_encoding::BASE64;
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::{Builder, Connection, SendRequest};
 use hyper::header::{self, HeaderName};
@@ -36,7 +36,7 @@ const REQUESTS_MAX: usize = 10;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const USER_AGENT: &str = concat!("ringmesh/", env!("CARGO_PKG_VERSION"));
 
-type NoBody = Empty<Bytes>;
+type Body = Full<Bytes>;
 
 /// A connection, under any number of layers of TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + 'static {}
@@ -70,12 +70,31 @@ impl Client {
     pub(super) async fn get(&self, mut url: Url, body_bytes_max: usize) -> io::Result<Vec<u8>> {
         for _ in 0..REQUESTS_MAX {
             let (stream, request) = self.prepare(&url).await?;
-            match exchange(stream, request, body_bytes_max).await? {
+            match exchange(stream, request, Body::default(), body_bytes_max).await? {
                 Reply::Body(body) => return Ok(body),
                 Reply::Moved(location) => url = url.join(&location).map_err(failure)?,
             }
         }
         Err(io::Error::other(format!("stopped after {REQUESTS_MAX} redirects")))
+    }
+
+    /// Posts `body`, and returns the body of the response. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get), and if the response is a redirect.
+    pub(super) async fn post(
+        &self,
+        url: &Url,
+        content_type: &str,
+        body: Vec<u8>,
+        body_bytes_max: usize,
+    ) -> io::Result<Vec<u8>> {
+        let (stream, request) = self.prepare(url).await?;
+        let request = request.method(Method::POST).header(header::CONTENT_TYPE, content_type);
+        match exchange(stream, request, body.into(), body_bytes_max).await? {
+            Reply::Body(body) => Ok(body),
+            Reply::Moved(_) => Err(io::Error::other("the response is a redirect")),
+        }
     }
 
     /// Connects to the server of `url` or to its proxy, and builds the request to send there.
@@ -142,7 +161,7 @@ pub(super) async fn tunnel<S: Stream>(
 ) -> io::Result<(S, Bytes)> {
     let request = new_request(Method::CONNECT, target).uri(target);
     let request = log_in(request, header::PROXY_AUTHORIZATION, proxy);
-    let request = request.body(Empty::new()).map_err(failure)?;
+    let request = request.body(Body::default()).map_err(failure)?;
     let (mut sender, connection) = handshake(stream).await?;
     let agreed = async {
         let status = sender.send_request(request).await.map_err(failure)?.status();
@@ -159,7 +178,7 @@ pub(super) async fn tunnel<S: Stream>(
 
 async fn handshake<S: Stream>(
     stream: S,
-) -> io::Result<(SendRequest<NoBody>, Connection<TokioIo<S>, NoBody>)> {
+) -> io::Result<(SendRequest<Body>, Connection<TokioIo<S>, Body>)> {
     // Some proxies recognize a header only in its customary spelling.
     let mut builder = Builder::new();
     builder.title_case_headers(true).max_buf_size(HEAD_BYTES_MAX);
@@ -172,9 +191,10 @@ async fn handshake<S: Stream>(
 async fn exchange(
     stream: Box<dyn Stream>,
     request: request::Builder,
+    body: Body,
     body_bytes_max: usize,
 ) -> io::Result<Reply> {
-    let request = request.body(Empty::new()).map_err(failure)?;
+    let request = request.body(body).map_err(failure)?;
     let (mut sender, connection) = handshake(stream).await?;
     let mut reply = pin!(async {
         let response = sender.send_request(request).await.map_err(failure)?;

@@ -11,12 +11,17 @@
 //! clients that connect at once cause one request for their common intermediate CA. A check needs
 //! no cancellation: it waits at most `ca_timeout` for a connection, and as long again for each
 //! responder.
+//!
+//! `stapling` and `renewer` ask the same responders about this server's own certificates.
 
 mod cache;
+mod renewer;
+pub(super) mod stapling;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use data_encoding::BASE64;
 use ringmesh_base::system::{OcspEvent, OcspFinding};
@@ -181,29 +186,67 @@ impl Revocations {
         Ok(assertion)
     }
 
-    /// The response of the first responder that returns one. The request is part of the URL.
+    /// The response of the first responder that returns one.
     async fn download(&self, link: &ChainLink, policy: &OcspPolicy) -> Result<Vec<u8>, String> {
-        let request = BASE64.encode(&link.request().ok_or("the serial number is too long")?);
-        let request: String = form_urlencoded::byte_serialize(request.as_bytes()).collect();
         let _turn = timeout(policy.timeout, self.connections.acquire())
             .await
             .map_err(|_| "the responders are too slow for the number of peers")?;
         let mut errors = Vec::new();
         for responder in &link.responders {
-            tracing::debug!("Trying OCSP responder url [{responder}]");
-            let url = format!("{}/{request}", responder.trim_end_matches('/'));
-            let get = async {
-                let url = Url::parse(&url).map_err(std::io::Error::other)?;
-                self.client.get(url, RESPONSE_BYTES_MAX).await
-            };
-            errors.push(match timeout(policy.timeout, get).await {
-                Ok(Ok(response)) if !response.is_empty() => return Ok(response),
-                Ok(Ok(_)) => format!("{responder}: the response is empty"),
-                Ok(Err(error)) => format!("{responder}: {error}"),
-                Err(_) => format!("{responder}: timed out"),
-            });
+            match ask(&self.client, responder, link, Method::Get, policy.timeout).await {
+                Ok(response) => return Ok(response),
+                Err(error) => errors.push(error),
+            }
         }
         Err(format!("exhausted OCSP responders: {}", errors.join("; ")))
+    }
+}
+
+/// How a request travels over HTTP.
+#[derive(Clone, Copy)]
+enum Method {
+    /// As the last part of the URL, so that proxies can cache the response.
+    Get,
+    /// As the body.
+    Post,
+}
+
+/// Asks one responder about a certificate. The caller must verify the response.
+async fn ask(
+    client: &Client,
+    responder: &str,
+    link: &ChainLink,
+    method: Method,
+    time: Duration,
+) -> Result<Vec<u8>, String> {
+    let request = link.request().ok_or("the serial number is too long")?;
+    let parse =
+        |url: &str| Url::parse(url).map_err(|error| format!("invalid responder URL: {error}"));
+    let url = parse(responder)?;
+    // The URL of `ocsp { url }` may have a password.
+    let responder = if url.has_authority() && !url.authority().contains('@') {
+        responder
+    } else {
+        url.host_str().unwrap_or_default()
+    };
+    tracing::debug!("Trying OCSP responder url [{responder}]");
+    let response = match method {
+        Method::Get => {
+            let request: String =
+                form_urlencoded::byte_serialize(BASE64.encode(&request).as_bytes()).collect();
+            let url = parse(&format!("{}/{request}", url.as_str().trim_end_matches('/')))?;
+            timeout(time, client.get(url, RESPONSE_BYTES_MAX)).await
+        }
+        Method::Post => {
+            let post = client.post(&url, "application/ocsp-request", request, RESPONSE_BYTES_MAX);
+            timeout(time, post).await
+        }
+    };
+    match response {
+        Ok(Ok(response)) if !response.is_empty() => Ok(response),
+        Ok(Ok(_)) => Err(format!("{responder}: the response is empty")),
+        Ok(Err(error)) => Err(format!("{responder}: {error}")),
+        Err(_) => Err(format!("{responder}: timed out")),
     }
 }
 

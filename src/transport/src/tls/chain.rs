@@ -10,7 +10,8 @@ use rustls_pki_types::CertificateDer;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::time::ASN1Time;
 
-use super::options::{TlsFileError, certificates};
+use super::options::TlsFileError;
+use super::pem::certificates;
 
 /// The content of a `cert_file`: a leaf certificate, and then its issuers.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,11 +18,13 @@
 
 mod chain;
 mod host;
+mod identity;
 #[cfg(test)]
 mod limit_tests;
 pub mod names;
 pub mod ocsp;
 mod options;
+mod pem;
 mod roots;
 mod stand_in;
 #[cfg(test)]
@@ -45,6 +47,8 @@ use rustls_pki_types::ServerName;
 use ocsp::{Checker, PeerCheck};
 
 pub use chain::{Chain, ChainError};
+pub use identity::{Demand, Identity, Staple};
+pub use pem::damaged_authorities;
 pub use verify::is_pinned;
 
 pub use options::{

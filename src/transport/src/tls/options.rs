@@ -11,18 +11,19 @@ use std::time::Duration;
 
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
+use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::ClientCertVerifier as _;
-use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, InconsistentKeys, ServerConfig, SupportedProtocolVersion};
-use rustls_pki_types::pem::{self, PemObject as _};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, UnixTime};
 
+use super::identity::{Identities, Identity};
+use super::names;
 use super::ocsp::{Checker, OcspPolicy, PeerCheck, Role};
+use super::pem::{Bundle, certificates, private_key};
 use super::roots::Roots;
 use super::stand_in::parsable;
 use super::verify::{Anchors, ClientPaths, ClientVerifier, Pins, ServerVerifier, check_key};
-use super::{host, names};
 
 /// A `tls {}` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +108,7 @@ impl From<bool> for ClientAuth {
 #[derive(Clone)]
 pub struct TlsAcceptor {
     config: Arc<ServerConfig>,
+    identities: Arc<Identities>,
     /// `None` if clients are asked for no certificate.
     verifier: Option<Arc<ClientVerifier>>,
     pub(super) checker: Option<Arc<Checker>>,
@@ -116,6 +118,7 @@ pub struct TlsAcceptor {
 #[derive(Clone)]
 pub struct TlsConnector {
     config: Arc<ClientConfig>,
+    identities: Arc<Identities>,
     pub(super) checker: Option<Arc<Checker>>,
 }
 
@@ -185,16 +188,16 @@ impl TlsOptions {
     }
 
     /// Loads the certificate chain and its key, and checks that they match.
-    fn load_identity(&self, provider: &CryptoProvider) -> Result<CertifiedKey, TlsFileError> {
-        let key = PrivateKeyDer::from_pem_file(&self.key_file)
-            .map_err(|error| unreadable(&self.key_file, &error))?;
+    fn load_identity(&self, provider: &CryptoProvider) -> Result<Identity, TlsFileError> {
+        let key = private_key(&self.key_file)?;
         let chain = certificates(&self.cert_file)?;
         check_key(&chain[0]).map_err(|error| self.bad_pair(&error))?;
         // rustls cannot parse some certificates that nats-server accepts, such as X.509 version 1.
         // So compare the key with a rewritten copy, but send the original chain to peers.
         let leaf = parsable(&chain[0]).into_owned();
         let checked = CertifiedKey::from_der(vec![leaf], key, provider);
-        Ok(CertifiedKey::new(chain, checked.map_err(|error| self.bad_pair(&error))?.key))
+        let key = CertifiedKey::new(chain, checked.map_err(|error| self.bad_pair(&error))?.key);
+        Ok(Identity::new(key, self.cert_file.clone(), self.ca_file.clone()))
     }
 
     /// Loads the trusted CAs in two forms: as roots at which a certification path may end, and as
@@ -204,7 +207,7 @@ impl TlsOptions {
         let mut anchors = Anchors::default();
         let bad = |reason: String| TlsFileError::BadCa { file: self.ca_file.clone(), reason };
         if let Some(file) = &self.ca_file {
-            for certificate in certificates(file)? {
+            for certificate in Bundle::read(file)?.certificates {
                 anchors.add(&certificate);
                 roots.add(certificate).map_err(|error| bad(error.to_string()))?;
             }
@@ -234,15 +237,14 @@ impl TlsOptions {
     }
 
     /// Loads all certificate and key pairs.
-    fn certified(&self, provider: &CryptoProvider) -> Result<CertResolver, TlsFileError> {
+    fn certified(&self, provider: &CryptoProvider) -> Result<Identities, TlsFileError> {
         let first = (self.cert_file.clone(), self.key_file.clone());
         let load = |(cert_file, key_file): &(PathBuf, PathBuf)| {
-            Self::new(cert_file.clone(), key_file.clone(), None)
+            Self::new(cert_file.clone(), key_file.clone(), self.ca_file.clone())
                 .load_identity(provider)
-                .map(Arc::new)
         };
         let all = std::iter::once(&first).chain(&self.others);
-        Ok(CertResolver(all.map(load).collect::<Result<_, _>>()?))
+        Ok(Identities(all.map(load).collect::<Result<_, _>>()?))
     }
 
     fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
@@ -283,21 +285,6 @@ pub fn check_pair(cert_file: &Path, key_file: &Path) -> Result<(), String> {
     }
 }
 
-/// The server's certificates, selected by SNI and signature scheme.
-#[derive(Debug)]
-struct CertResolver(Vec<Arc<CertifiedKey>>);
-
-impl ResolvesServerCert for CertResolver {
-    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let name = hello.server_name().and_then(|name| ServerName::try_from(name).ok());
-        let usable = |certified: &&Arc<CertifiedKey>| {
-            certified.key.choose_scheme(hello.signature_schemes()).is_some()
-                && name.as_ref().is_none_or(|name| host::verify(&certified.cert[0], name).is_ok())
-        };
-        self.0.iter().find(usable).or_else(|| self.0.first()).cloned()
-    }
-}
-
 impl TlsAcceptor {
     /// Loads an acceptor that requires client certificates.
     ///
@@ -313,7 +300,7 @@ impl TlsAcceptor {
     /// If a file is unreadable or invalid.
     pub fn for_clients(options: &TlsOptions, verify: ClientAuth) -> Result<Self, TlsFileError> {
         let provider = names::provider(&options.cipher_suites, &options.curves);
-        let certified = options.certified(&provider)?;
+        let identities = Arc::new(options.certified(&provider)?);
         let pins = Pins::parse(&options.pinned_certs)?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(options.versions())
@@ -337,11 +324,17 @@ impl TlsAcceptor {
             Some(verifier) => builder.with_client_cert_verifier(verifier),
             None => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_cert_resolver(Arc::new(certified));
+        let mut config = builder.with_cert_resolver(Arc::<Identities>::clone(&identities));
         // Disable session resumption, so that reloaded CAs and pins apply to every new connection.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Self { config: config.into(), verifier, checker })
+        Ok(Self { config: config.into(), identities, verifier, checker })
+    }
+
+    /// The certificates that the listener presents.
+    #[must_use]
+    pub fn identities(&self) -> &[Identity] {
+        &self.identities.0
     }
 
     /// Whether a handshake with this certificate chain would succeed at `now`, the time since the
@@ -407,14 +400,20 @@ impl TlsConnector {
             .map_err(|error| options.bad_pair(&error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = if options.cert_file.as_os_str().is_empty() {
-            builder.with_no_client_auth()
-        } else {
-            let identity = SingleCertAndKey::from(options.load_identity(&provider)?);
-            builder.with_client_cert_resolver(Arc::new(identity))
-        };
+        let mut identities = Identities::default();
+        if !options.cert_file.as_os_str().is_empty() {
+            identities.0.push(options.load_identity(&provider)?);
+        }
+        let identities = Arc::new(identities);
+        let mut config = builder.with_client_cert_resolver(Arc::<Identities>::clone(&identities));
         config.resumption = Resumption::disabled();
-        Ok(Self { config: config.into(), checker })
+        Ok(Self { config: config.into(), identities, checker })
+    }
+
+    /// The certificate that this side presents, if it has one.
+    #[must_use]
+    pub fn identities(&self) -> &[Identity] {
+        &self.identities.0
     }
 
     /// The rustls configuration.
@@ -422,26 +421,6 @@ impl TlsConnector {
     pub fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.config)
     }
-}
-
-pub(super) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileError> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    let certificates: Vec<_> = read.map_err(|error| unreadable(file, &error))?;
-    if certificates.is_empty() {
-        return Err(TlsFileError::NoCertificate { file: file.to_owned() });
-    }
-    Ok(certificates)
-}
-
-/// Converts a PEM error without the parser's own message, which quotes the offending line. If a key
-/// file has lost its line breaks, that line is the whole private key, and must not reach the log.
-fn unreadable(file: &Path, error: &pem::Error) -> TlsFileError {
-    let reason = match error {
-        pem::Error::Io(_) | pem::Error::NoItemsFound => error.to_string(),
-        pem::Error::MissingSectionEnd { .. } => "a PEM section has no END line".to_owned(),
-        _ => "invalid PEM data".to_owned(),
-    };
-    TlsFileError::Unreadable { file: file.to_owned(), reason }
 }
 
 impl FromStr for TlsVersion {

@@ -179,6 +179,11 @@ impl ChainLink {
     }
 }
 
+/// Whether a certificate is signed with the key of a `SubjectPublicKeyInfo`.
+pub(super) fn is_signed_by(certificate: &[u8], public_key: &[u8]) -> bool {
+    Signed::from_der(certificate).and_then(|signed| signed.is_signed_by(public_key)) == Ok(true)
+}
+
 /// The outer layer of a basic response or of a certificate. The signed part stays encoded, because
 /// decoding and encoding it again could change its bytes.
 #[derive(Sequence)]

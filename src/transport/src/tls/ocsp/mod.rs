@@ -89,13 +89,12 @@ pub enum Role {
     Server,
 }
 
-/// One link of a certificate chain: a certificate that names a responder, and the CA that has
-/// issued it.
+/// One link of a certificate chain: a certificate, and the CA that has issued it.
 #[derive(Debug)]
 pub struct ChainLink {
     /// The certificate.
     pub certificate: CertificateSummary,
-    /// The `http` and `https` URLs of its responders; never empty.
+    /// The `http` and `https` URLs of its responders. In a [`PeerCheck`] there is at least one.
     pub responders: Vec<String>,
     /// The content of the serial number.
     serial: Vec<u8>,
@@ -106,8 +105,17 @@ pub struct ChainLink {
 }
 
 impl ChainLink {
-    /// `None` if the certificate names no responder.
-    fn new(der: &[u8], issuer_key: Vec<u8>) -> Result<Option<Self>, CertificateError> {
+    /// The link to the candidate that has signed the certificate, if any.
+    pub(super) fn with_issuer_among(der: &[u8], candidates: &[CertificateDer<'_>]) -> Option<Self> {
+        let issuer_key = candidates.iter().find_map(|candidate| {
+            let (_, candidate) = parse_x509_certificate(candidate).ok()?;
+            let key = candidate.public_key().raw;
+            message::is_signed_by(der, key).then(|| key.to_vec())
+        })?;
+        Self::new(der, issuer_key).ok()
+    }
+
+    fn new(der: &[u8], issuer_key: Vec<u8>) -> Result<Self, CertificateError> {
         let (_, parsed) = parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
         let mut responders = Vec::new();
         for extension in parsed.extensions() {
@@ -124,13 +132,13 @@ impl ChainLink {
                 }
             }
         }
-        Ok((!responders.is_empty()).then(|| Self {
+        Ok(Self {
             certificate: summarize(der),
             responders,
             serial: parsed.raw_serial().to_vec(),
             issuer_name: parsed.issuer().as_raw().to_vec(),
             issuer_key,
-        }))
+        })
     }
 }
 
@@ -207,17 +215,18 @@ impl Checker {
     }
 }
 
-/// The links of a path. `own` is the certificate as the peer has presented it. We cannot take it
-/// from `path`: if webpki would refuse the certificate, for example for being X.509 version 1,
-/// `stand_in` has given webpki a rewritten copy instead.
+/// The links of a path that name a responder. `own` is the certificate as the peer has presented
+/// it. We cannot take it from `path`: if webpki would refuse the certificate, for example for being
+/// X.509 version 1, `stand_in` has given webpki a rewritten copy instead.
 fn links(own: &[u8], path: &VerifiedPath<'_>) -> Result<Vec<ChainLink>, CertificateError> {
     let mut links = Vec::new();
     let mut certificate = own.to_vec();
     for issuer in path.intermediate_certificates() {
-        links.extend(ChainLink::new(&certificate, issuer.subject_public_key_info().to_vec())?);
+        links.push(ChainLink::new(&certificate, issuer.subject_public_key_info().to_vec())?);
         certificate = issuer.der().to_vec();
     }
     let root_key = sequence(&[&path.anchor().subject_public_key_info]);
-    links.extend(ChainLink::new(&certificate, root_key)?);
+    links.push(ChainLink::new(&certificate, root_key)?);
+    links.retain(|link| !link.responders.is_empty());
     Ok(links)
 }
