@@ -589,6 +589,43 @@ fn a_client_reaches_neither_mqtt_sessions_nor_the_storage_of_a_denied_topic() {
 }
 
 #[test]
+fn a_subscriber_of_everything_sees_no_denied_topic_in_mqtt_internals() {
+    let broker = Broker::new(&config(JETSTREAM, &json!({"subscribe": {"deny": "private"}})));
+    let mut client = subscriber(&broker, "limited", "$MQTT.>");
+    client.subscribe("end");
+    client.flush();
+    let mut publisher = mqtt::Client::connect(&broker, &device("one", "a"));
+    publisher.publish("private", "secret", (2, 1));
+    publisher.expect("PUBREC 1");
+    publisher.acknowledge(0x62, 1);
+    publisher.expect("PUBCOMP 1");
+    publisher.publish("end", "", (0, 0));
+    for message in std::iter::repeat_with(|| client.message()).take_while(|it| it.subject != "end")
+    {
+        let is_response = message.subject.starts_with("$MQTT.JSA.");
+        assert!(!is_response && !message.text().contains("secret"), "{}", message.subject);
+    }
+}
+
+#[test]
+fn the_deny_rules_of_a_leaf_node_cover_mqtt_storage_and_the_domain() {
+    let lists = json!({"deny": ["private", "$JS.API.STREAM.DELETE.*"]});
+    let (broker, mut owner) = with_vault(&json!({"publish": lists, "subscribe": lists}));
+    let mut watcher = subscriber(&broker, "a", "$MQTT.msgs.*");
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    leaf.publish_with_reply("$JS.hub.API.STREAM.DELETE.VAULT", "_INBOX.x", "");
+    leaf.publish("$MQTT.msgs.private", "");
+    leaf.publish("$MQTT.msgs.public", "");
+    assert_eq!(watcher.message().subject, "$MQTT.msgs.public");
+    assert_vault_intact(&mut owner);
+    leaf.subscribe("$MQTT.msgs.*");
+    leaf.flush();
+    owner.publish("$MQTT.msgs.private", "");
+    owner.publish("$MQTT.msgs.public", "");
+    assert_eq!(leaf.message().subject, "$MQTT.msgs.public");
+}
+
+#[test]
 fn the_right_to_respond_opens_no_mqtt_session_to_a_leaf_node() {
     let broker = Broker::new(&strict_config(&json!({"allow_responses": true})));
     let mut leaf = broker.leaf(&credentials("limited", "p"));

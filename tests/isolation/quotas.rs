@@ -1,6 +1,7 @@
 //! Per-account JetStream limits: a tenant at its limit gets an error or back-pressure, and other
 //! tenants are not affected.
 
+use ringmesh_test_support::client::encode_pub;
 use ringmesh_test_support::{Broker, Client, Cluster, credentials, eventually, mqtt};
 use serde_json::{Value, json};
 
@@ -87,7 +88,7 @@ fn a_backlog_pauses_mqtt_publishers() {
 }
 
 #[test]
-fn a_message_from_a_route_is_stored_or_explicitly_rejected() {
+fn a_full_queue_rejects_no_message_from_a_route() {
     let cluster = Cluster::new(3, &config("max_buffered_msgs: 2", "enabled"));
     let mut clients: Vec<_> = cluster.nodes.iter().map(|node| node.login("a", "p")).collect();
     eventually("a leader", || {
@@ -95,21 +96,53 @@ fn a_message_from_a_route_is_stored_or_explicitly_rejected() {
         !response.is_no_responders() && response.json()["error"].is_null()
     });
     ringmesh_test_support::client::await_interest_all(&mut clients);
-    let (mut acknowledged, mut rejected) = (0, 0);
     for (number, client) in clients.iter_mut().enumerate() {
         client.subscribe(&format!("ack.{number}"));
         client.flush();
         client.send(format!("PUB S ack.{number} 0\r\n\r\n").repeat(200));
         for response in client.messages(200) {
-            match response.json()["error"]["code"].as_u64() {
-                None => acknowledged += 1,
-                Some(429) => rejected += 1,
-                Some(_) => panic!("{}", response.text()),
-            }
+            assert!(response.json()["error"].is_null(), "{}", response.text());
         }
     }
-    assert!(acknowledged >= 200 && rejected > 0, "{acknowledged} and {rejected}");
-    assert_eq!(stored(&mut clients[0]), acknowledged);
+    assert_eq!(stored(&mut clients[0]), 600);
+}
+
+/// The stream is on one server, in the publishers' account or in one that imports their messages.
+#[test]
+#[ignore = "slow"]
+fn a_backlog_slows_publishers_behind_a_route_or_an_import_and_loses_nothing() {
+    const BURST: u64 = 2_000;
+    let config = "jetstream { store_dir: {dir}, max_buffered_msgs: 8 }
+        accounts {
+          A { jetstream: enabled, users: [{user: a, password: p}]
+              imports: [{ stream { account: B, subject: S } }] }
+          B { users: [{user: b, password: p}], exports: [{ stream: S }] }
+        }";
+    let cluster = Cluster::new(3, config);
+    let mut owner = cluster.nodes[0].login("a", "p");
+    create(&mut owner, json!({}));
+    let mut sent = 0;
+    for (node, user) in cluster.nodes.iter().flat_map(|node| [(node, "a"), (node, "b")]) {
+        let mut publisher = node.login(user, "p");
+        eventually("the stream's interest", || {
+            publisher.publish("S", "probe");
+            publisher.flush();
+            stored(&mut owner) > sent
+        });
+        owner.js_ok("STREAM.PURGE.S", "");
+        let before = stalls(node);
+        let mut bursts = 0;
+        eventually("the publisher is paused", || {
+            publisher.send(encode_pub("S", "", &[b'x'; 500]).repeat(BURST.try_into().unwrap()));
+            publisher.flush();
+            bursts += 1;
+            stalls(node) > before
+        });
+        // A late probe may be among them.
+        eventually("all messages are stored", || stored(&mut owner) >= bursts * BURST);
+        sent = stored(&mut owner);
+    }
+    assert!(cluster.nodes.iter().all(|node| !node.log().contains("rejecting")));
 }
 
 #[test]

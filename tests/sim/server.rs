@@ -28,6 +28,7 @@ pub struct Config {
     pub max_payload: u32,
     pub max_pending: usize,
     pub max_pending_total: usize,
+    pub stall_for_slow: bool,
     pub write_deadline: Duration,
     pub ping_interval: Duration,
     pub auth: AuthMethod,
@@ -47,6 +48,7 @@ impl Default for Config {
             max_payload: 1 << 20,
             max_pending: 64 << 20,
             max_pending_total: 1 << 30,
+            stall_for_slow: true,
             write_deadline: Duration::from_secs(10),
             ping_interval: Duration::from_secs(120),
             auth: AuthMethod::None,
@@ -72,6 +74,7 @@ impl Config {
         options.outbound.max_pending = self.max_pending;
         options.outbound.write_deadline = self.write_deadline;
         options.max_pending_total = self.max_pending_total;
+        options.stall_for_slow = self.stall_for_slow;
         options.ping_interval = self.ping_interval;
         options.work_per_turn = self.work_per_turn;
         options.memory = self.memory.unwrap_or(options.memory);

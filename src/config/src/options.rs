@@ -121,7 +121,7 @@ pub struct Options {
     /// publisher.
     pub no_fast_producer_stall: bool,
     /// `stall_for_slow_consumers`: slow the publishers of a slow consumer even if their other
-    /// recipients keep up. It excludes `no_fast_producer_stall`.
+    /// recipients keep up. `no_fast_producer_stall` overrides it.
     pub stall_for_slow_consumers: bool,
     /// `tls` and its flags, for the client listener.
     pub tls: Option<TlsOptions>,
@@ -393,7 +393,7 @@ impl Default for Options {
             max_payload: 1 << 20,
             max_pending: 64 << 20,
             no_fast_producer_stall: false,
-            stall_for_slow_consumers: false,
+            stall_for_slow_consumers: true,
             tls: None,
             allow_non_tls: false,
             stapling: StaplingOptions::default(),

@@ -275,8 +275,9 @@ impl Settings {
         if let Some(max) = self.max_connections {
             options.max_connections = u32::try_from(max.max(0)).unwrap_or(u32::MAX);
         }
-        options.stall_for_slow_consumers = self.stall_for_slow_consumers.unwrap_or(false);
-        if options.stall_for_slow_consumers && self.no_fast_producer_stall == Some(true) {
+        options.stall_for_slow_consumers = self.stall_for_slow_consumers.unwrap_or(true);
+        if self.stall_for_slow_consumers == Some(true) && self.no_fast_producer_stall == Some(true)
+        {
             return Err(
                 "stall_for_slow_consumers contradicts no_fast_producer_stall: remove one".into()
             );

@@ -176,7 +176,7 @@ impl Default for EngineOptions {
             work_per_turn: 1_000_000,
             info: InfoTemplate::new(&ServerInfo { headers: true, ..ServerInfo::default() }),
             drop_for_slow: false,
-            stall_for_slow: false,
+            stall_for_slow: true,
             queue_balance: ringmesh_routing::balance::Policy::default(),
             jetstream: None,
             max_closed: 0,

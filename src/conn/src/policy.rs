@@ -48,7 +48,7 @@ impl Policy {
     pub const HUB: Self =
         Self { principal: Principal::Leaf, trust: Trust::Hub, has_backpressure: true };
     /// A route. Pausing it would stall every account that shares it, so it is paused only when a
-    /// mailbox to another shard is full.
+    /// mailbox to another shard or JetStream's inbox is full.
     pub const ROUTE: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: false };
     /// An inbound gateway.

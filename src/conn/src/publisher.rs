@@ -40,6 +40,8 @@ pub struct Publisher {
     /// The other shards to which the connection has sent work, such as a message or a subscription,
     /// since its last PING. Its next PONG waits until they have processed that work.
     pub touched_shards: ShardSet,
+    /// The connection is a route or gateway that has carried Raft traffic.
+    pub has_replicated: bool,
 }
 
 /// Whether a connection's input is being processed.
@@ -102,6 +104,7 @@ impl Publisher {
             in_msgs: 0,
             in_bytes: 0,
             touched_shards: ShardSet::NONE,
+            has_replicated: false,
         }
     }
 

@@ -39,8 +39,7 @@ const SERVER_DEADLINES_MAX: u32 = 3;
 /// The option `write_timeout`: which missed write deadline closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePolicy {
-    /// The first without progress. A server may miss three if it still sends, and otherwise two
-    /// unless its link stops publishers.
+    /// The first without progress. A server may miss three if it still sends, and otherwise two.
     Default,
     /// The first that one batch exceeds, even if the socket keeps accepting parts of the batch.
     Close,

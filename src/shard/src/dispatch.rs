@@ -437,17 +437,16 @@ impl Reloader<'_> {
             session.identity_limits == identity.limits
                 || session.identity_limits.differs_only_in_rate(identity.limits)
         });
+        let keeps_account = session.is_some_and(|session| session.account == identity.account);
         let keeps_handshake = keeps_rights && keeps_limits;
         match self.conns.protocol(slot) {
             Some(Protocol::Leaf) if keeps_handshake => self.login().open_session(slot, identity),
-            // A leaf node learns its permissions and limits in the handshake, so it has to
-            // reconnect.
-            Some(Protocol::Leaf) if keeps_rights => {
-                self.closer().close(slot, CloseReason::LimitsChanged.into());
+            Some(Protocol::Leaf) if !keeps_account => {
+                self.closer().close(slot, CloseReason::LoginChanged.into());
             }
-            Some(Protocol::Leaf) => {
-                self.closer().close(slot, CloseReason::PermissionsChanged.into());
-            }
+            Some(Protocol::Leaf) if keeps_limits => self.leaf().change_permissions(slot, identity),
+            // A leaf node learns its limits in the handshake, so it has to reconnect.
+            Some(Protocol::Leaf) => self.closer().close(slot, CloseReason::LimitsChanged.into()),
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => {
                 self.login().open_session(slot, identity);
                 // This empties the account's match cache, which must not happen for each of 100,000

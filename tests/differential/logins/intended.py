@@ -266,7 +266,16 @@ INTENDED = (
         ),
     ),
     Intended(
-        "A hub closes a leaf node whose credentials or permissions have changed",
+        "A hub applies a leaf node's changed permissions at once",
+        lambda case: (
+            case.login.listener == "leaf"
+            and case.has_new_rights
+            and case.statuses == ("connected", "connected")
+            and case.differs_only_in(*RIGHTS)
+        ),
+    ),
+    Intended(
+        "A hub closes a leaf node whose credentials or limits have changed",
         lambda case: (
             case.login.listener == "leaf"
             and case.has_new_rights

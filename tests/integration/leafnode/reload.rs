@@ -7,6 +7,7 @@ use ringmesh_test_support::{
 on_each_kind! {
     a_reload_adds_disables_and_removes_remotes
     a_remote_can_deny_all_subjects
+    changed_permissions_apply_to_the_open_connection
 }
 
 fn hub() -> Broker {
@@ -68,7 +69,54 @@ fn a_changed_remote_reconnects_with_its_new_options() {
     assert_eq!(received, ["up.open"]);
 }
 
-/// nats-server keeps the connection, with its old permissions.
+/// `kind` is the leaf node's.
+fn changed_permissions_apply_to_the_open_connection(kind: Kind) {
+    let config = |more: &str| {
+        format!(
+            "leafnodes {{ listen: {{leaf}} }}
+             accounts {{ A {{ users: [{{ user: app, password: p }}, {{ user: site, password: p
+                 permissions {{ publish: [up.kept, up.{more}]
+                               subscribe: [down.kept, down.{more}] }}
+             }}] }} }}"
+        )
+    };
+    let hub = Broker::sharded(&config("old"));
+    let url = format!("nats-leaf://site:p@{}", hub.address(Listener::Leaf));
+    let remote = format!("leafnodes {{ remotes: [{{ url: {url:?} }}] }}");
+    let leaf = Broker::with_args(kind, &remote, &["-m", "-1"]);
+    let (mut above, mut below) = (hub.login("app", "p"), leaf.client());
+    // Publishes on the three subjects, and returns those that arrive.
+    let crossing = |from: &mut Client, to: &mut Client, side: &str| {
+        ["old", "new", "kept"].iter().for_each(|name| from.publish(&format!("{side}.{name}"), "x"));
+        let arriving = std::iter::repeat_with(|| to.message());
+        let subjects = arriving.filter(|message| message.text() == "x").map(|it| it.subject);
+        subjects.take_while(|subject| !subject.ends_with("kept")).collect::<Vec<_>>()
+    };
+    for name in ["old", "new", "kept"] {
+        above.subscribe(&format!("up.{name}"));
+        below.subscribe(&format!("down.{name}"));
+    }
+    eventually("the interest", || {
+        hub.monitor("/leafz?subs=1").to_string().contains("down.kept")
+            && hub.monitor("/leafz?subs=1").to_string().contains("down.old")
+            && leaf.monitor("/leafz?subs=1").to_string().contains("up.kept")
+            && leaf.monitor("/leafz?subs=1").to_string().contains("up.old")
+    });
+    assert_eq!(crossing(&mut below, &mut above, "up"), ["up.old"]);
+    let connected = leaf_ids(&hub);
+    hub.reload(&config("new"));
+    // A nats-server learns its permissions only in the handshake.
+    let is_told = kind != Kind::NatsServer;
+    for (is_up, side) in [(true, "up"), (false, "down")] {
+        let (from, to) = if is_up { (&mut below, &mut above) } else { (&mut above, &mut below) };
+        let expected = Vec::from_iter(is_told.then(|| format!("{side}.new")));
+        eventually("the new permissions", || crossing(from, to, side) == expected);
+    }
+    assert!(!leaf.monitor("/leafz?subs=1").to_string().contains("up.old"));
+    assert_eq!(leaf_ids(&hub), connected);
+}
+
+/// nats-server keeps the connection, with its old limits.
 #[test]
 fn a_hub_says_why_a_reload_closes_a_leaf_node() {
     let config = |accounts: &str| {
@@ -85,9 +133,8 @@ fn a_hub_says_why_a_reload_closes_a_leaf_node() {
     let url = format!("nats-leaf://site:p@{}", hub.address(Listener::Leaf));
     let _leaf =
         Broker::new(&format!("leafnodes {{ reconnect: 10ms, remotes: [{{ url: {url:?} }}] }}"));
-    let users = "users: [{ user: site, password: p, permissions { publish: up } }]";
+    let users = "users: [{ user: site, password: p }]";
     for (accounts, reason) in [
-        (format!("A {{ {users} }}"), "Permissions Changed"),
         (format!("A {{ {users}, limits {{ max_payload: 4096 }} }}"), "Limits Changed"),
         (format!("A {{ limits {{ max_payload: 4096 }} }}, B {{ {users} }}"), "Login Changed"),
     ] {

@@ -96,8 +96,14 @@ fn a_route_sheds_only_the_account_that_fills_it() {
     assert!(near.monitor("/varz")["slow_consumer_stats"]["routes"].as_u64() > Some(0));
     // The request is shed, but it has a responder. A status would arrive before the next message.
     ann.subscribe("inbox");
+    ann.flush();
+    let stalls = || near.monitor("/varz")["stalled_clients"].as_u64();
+    let before = stalls();
     ann.publish_with_reply("feed", "inbox", "");
-    ann.publish("inbox", "next");
+    // With so little memory left, even a publisher of one small message has to wait.
+    assert!(poll(|| (stalls() > before).then_some(())).is_some());
+    let mut other = near.login("ann", "pw");
+    other.publish("inbox", "next");
     assert_eq!(ann.message().text(), "next");
     bob.publish("feed", "kept");
     bob.flush();

@@ -61,7 +61,7 @@ impl Cluster {
             max_pending: 64 << 20,
             route_max_pending: 512 << 20,
             max_pending_total: 1 << 30,
-            stall_for_slow: false,
+            stall_for_slow: true,
             is_resumable: true,
             failover_after: RouteOptions::default().failover_after,
         }

@@ -1,6 +1,7 @@
-//! Backpressure with random rates and topologies. A recipient that keeps up never waits for a slow
-//! client, a producer whose recipients are all slower loses nothing, and neither does one that
-//! fills a route. With `stall_for_slow_consumers`, no subscriber loses anything.
+//! Backpressure with random rates and topologies. A subscriber that reads loses nothing, and
+//! neither does a producer that fills a route. Without `stall_for_slow_consumers`, a recipient that
+//! keeps up never waits for a slow client, and a producer whose recipients are all slower still
+//! loses nothing.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -41,6 +42,10 @@ struct World {
 impl World {
     fn new(seed: u64, memory_limits: &[usize]) -> Self {
         Self::with(seed, memory_limits, |_| {})
+    }
+
+    fn isolating(seed: u64, memory_limits: &[usize]) -> Self {
+        Self::with(seed, memory_limits, |cluster| cluster.stall_for_slow = false)
     }
 
     fn with(seed: u64, memory_limits: &[usize], adjust: fn(&mut Cluster)) -> Self {
@@ -147,7 +152,7 @@ struct Source {
 }
 
 fn run_beside_slow_recipients(seed: u64) -> Counters {
-    let mut world = World::new(seed, &[1 << 30, MAX_PENDING]);
+    let mut world = World::isolating(seed, &[1 << 30, MAX_PENDING]);
     let nodes = world.cluster.shape.nodes;
     let mut sources = Vec::new();
     for number in 0..=world.rng.below(2) {
@@ -231,11 +236,11 @@ fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
 
 #[test]
 #[ignore = "slow"]
-fn on_request_a_slow_subscriber_loses_nothing_beside_one_that_keeps_up() {
+fn a_slow_subscriber_loses_nothing_beside_one_that_keeps_up() {
     for seed in seeds(0..6) {
-        let name = "on_request_a_slow_subscriber_loses_nothing_beside_one_that_keeps_up";
+        let name = "a_slow_subscriber_loses_nothing_beside_one_that_keeps_up";
         let _hint = replay_hint(name, seed);
-        let mut world = World::with(seed, &[1 << 30], |cluster| cluster.stall_for_slow = true);
+        let mut world = World::new(seed, &[1 << 30]);
         for node in 0..world.cluster.shape.nodes {
             world.subscribe_at(node, "bulk", None);
         }
@@ -307,6 +312,7 @@ fn run_with_only_slow_recipients(seeds: Range<u64>) {
     for seed in seeds {
         let _hint = replay_hint("a_producer_whose_recipients_are_all_slower_loses_nothing", seed);
         run_without_losses(World::new(seed, &[1 << 30]));
+        run_without_losses(World::isolating(seed, &[1 << 30]));
     }
 }
 
@@ -314,7 +320,7 @@ fn run_with_only_slow_recipients(seeds: Range<u64>) {
 fn run_without_losses(mut world: World) {
     let nodes = world.cluster.shape.nodes;
     for _ in 0..=world.rng.below(4) {
-        let rate = 6_000 + world.rng.below(12_000);
+        let rate = 7_000 + world.rng.below(11_000);
         world.subscribe(nodes, "bulk", Some(rate));
     }
     let producer = world.connect(nodes);

@@ -354,14 +354,31 @@ fn silence_closes_a_quiet_route_only_at_its_ping_limit() {
 }
 
 #[test]
-fn publishers_wait_one_write_deadline_for_a_silent_peer() {
+fn a_route_at_its_limit_survives_a_pause_of_less_than_two_write_deadlines() {
+    for windows in [[30, 30], [0, 0]] {
+        let mut world = World::pair(windows);
+        let routes = world.all_routes();
+        world.cluster.partition(0, 1);
+        for _ in 0..3 * MAX_PENDING / 500_000 {
+            world.publish(0, 500_000);
+            world.run_for(SLICE);
+        }
+        world.run_for(7 * SECOND);
+        world.cluster.heal(0, 1);
+        world.run_until("every message", World::has_delivered_all);
+        assert_eq!(world.all_routes(), routes);
+    }
+}
+
+#[test]
+fn publishers_wait_two_write_deadlines_for_a_silent_peer() {
     let mut world = World::pair([30, 30]);
     world.cluster.partition(0, 1);
     for _ in 0..3 * MAX_PENDING / 500_000 {
         world.publish(0, 500_000);
         world.run_for(SLICE);
     }
-    world.run_for(5 * SECOND);
+    world.run_for(10 * SECOND);
     assert_eq!(world.clients[1].received[0], world.clients[0].published);
     assert_eq!(world.routes(0), BTreeSet::new());
     assert!(world.counters(0).session_bytes_abandoned >= MAX_PENDING as u64 / 2);

@@ -327,10 +327,11 @@ fn slow_consumer_on_another_shard_does_not_stall_unrelated_publishers() {
 
 #[test]
 #[ignore = "slow"]
-fn slow_consumer_does_not_delay_other_subscribers() {
+fn on_request_a_slow_consumer_does_not_delay_other_subscribers() {
     for shards in [1, 2, 4] {
         let config =
             Config { shards, world: large_buffers(), max_pending: 2 << 20, ..Config::default() };
+        let config = Config { stall_for_slow: false, ..config };
         let mut scenario = Scenario::new(&config, 5);
         scenario.subscribe(1, "s");
         let fast = scenario.subscribe(2, "s");
@@ -344,6 +345,51 @@ fn slow_consumer_does_not_delay_other_subscribers() {
         }
         assert_eq!(scenario.server.counters().stalled_clients, 0, "{shards} shards");
         assert_eq!(scenario.reasons(), ["Slow Consumer (Pending Bytes)"]);
+        scenario.server.end();
+    }
+}
+
+/// nats-server slows the publisher to 6.4 MB/s, or to a message in 2 ms, while the last quarter of
+/// the queue fills. Here that quarter is as large as by default.
+#[test]
+#[ignore = "slow"]
+fn a_subscriber_that_stops_or_crawls_delays_others_no_longer_than_on_nats_server() {
+    for (shards, size, crawl, millis_max) in
+        [(1, 4_000, 0, 2_700), (2, 100_000, 0, 350), (2, 4_000, 1_000, 2_700)]
+    {
+        let world = SimOptions { window: 256 << 10, ..large_buffers() };
+        let mut scenario = Scenario::new(&Config { shards, world, ..Config::default() }, 3);
+        scenario.subscribe(1, "s");
+        let healthy = scenario.subscribe(2, "tick");
+        scenario.clients[1].peer.stop_reading();
+        scenario.publish(0, "tick", 16);
+        (0..(70 << 20) / size).for_each(|_| scenario.publish(0, "s", size));
+        scenario.publish(0, "tick", 16);
+        for _ in 0..millis_max / 10 {
+            scenario.clients[1].peer.read(crawl);
+            scenario.run_for(Duration::from_millis(10));
+        }
+        assert_eq!(scenario.got(healthy), 2, "{shards} shards, {size} bytes");
+        assert!(scenario.server.counters().stalled_clients > 0);
+        assert_eq!(scenario.reasons(), ["Slow Consumer (Pending Bytes)"]);
+        scenario.server.end();
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_subscriber_that_pauses_loses_nothing_that_nats_server_would_deliver() {
+    for shards in [1, 2] {
+        let config =
+            Config { shards, world: large_buffers(), max_pending: 16 << 20, ..Config::default() };
+        let mut scenario = Scenario::new(&config, 3);
+        let subs = [1, 2].map(|at| scenario.subscribe(at, "s"));
+        scenario.clients[1].peer.stop_reading();
+        (0..2_500).for_each(|_| scenario.publish(0, "s", 8_000));
+        scenario.run_for(Duration::from_millis(800));
+        scenario.clients[1].peer.resume();
+        scenario.run_for(Duration::from_secs(1));
+        assert_eq!(subs.map(|sub| scenario.got(sub)), [2_500; 2], "{shards} shards");
         scenario.server.end();
     }
 }

@@ -46,15 +46,19 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
     }
 }
 
-/// Leaf nodes that do not know the mark of a redirected message behave like nats-server. This also
-/// shows that the workload causes redirections, and that the checker notices their duplicates.
+/// Leaf nodes that do not know the mark of a redirected message behave like nats-server. A job is
+/// then lost if its only remaining members are behind such a link, together with a plain
+/// subscriber.
 #[test]
-fn leaf_nodes_without_the_mark_get_duplicates_but_lose_nothing() {
+fn leaf_nodes_without_the_mark_get_no_duplicates() {
     let sites = [Site { shards: vec![3], hub: None }, Site { shards: vec![3], hub: Some(0) }];
     let faults: Vec<_> =
         (0..4).flat_map(|seed| play(Network::start(seed, &sites, false))).collect();
-    assert!(faults.iter().any(|(fault, _)| *fault == Fault::Duplicate));
-    assert!(faults.iter().all(|(fault, _)| *fault != Fault::Lost), "{faults:#?}");
+    // The losses show that the workload causes such redirections.
+    assert!(
+        !faults.is_empty() && faults.iter().all(|(fault, _)| *fault == Fault::Lost),
+        "{faults:#?}"
+    );
 }
 
 fn play(mut network: Network) -> Vec<(Fault, String)> {

@@ -61,6 +61,15 @@ impl Guard {
         Self { permissions, enforcement, is_filtered: false, replies }
     }
 
+    /// Takes over the unanswered requests of the connection's `earlier` guard, unless
+    /// `allow_responses` has changed. Otherwise any change of permissions would deny their
+    /// responses.
+    pub fn succeed(&mut self, earlier: Self) {
+        if self.permissions.rules().responses == earlier.permissions.rules().responses {
+            self.replies = earlier.replies;
+        }
+    }
+
     /// The user's permissions.
     #[must_use]
     pub const fn permissions(&self) -> &Arc<Permissions> {
@@ -152,7 +161,10 @@ impl Guard {
             return false;
         }
         match self.enforcement {
-            Enforcement::Compatible => true,
+            Enforcement::Compatible => namespace::mqtt_topic(subject).is_none_or(|topic| {
+                !permissions.withholds(topic, queue)
+                    || permissions.rules().subscribe.allows_mqtt_by_name()
+            }),
             // The peer's JetStream reads the wildcards of a request as a filter.
             Enforcement::Strict => {
                 permissions.may_subscribe(subject, queue)

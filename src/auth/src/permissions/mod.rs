@@ -63,6 +63,15 @@ pub struct Lists {
     pub deny: Vec<String>,
 }
 
+impl Lists {
+    /// Whether an allow entry begins with `$MQTT.`. That lets a leaf node keep the messages of its
+    /// local topics, which are denied, in the streams of its hub.
+    #[must_use]
+    pub fn allows_mqtt_by_name(&self) -> bool {
+        self.allow.iter().any(|entry| entry.starts_with("$MQTT."))
+    }
+}
+
 /// The permission to respond to received requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Responses {
@@ -209,11 +218,11 @@ impl Permissions {
         if !namespace::has_mqtt_prefix(subject) {
             return false;
         }
-        let Lists { allow, deny } = &self.rules.subscribe;
+        let lists = &self.rules.subscribe;
         let (delivered, _) = subject::delivered_as(subject, reply);
         match namespace::mqtt_topic(delivered) {
             Some(topic) => !self.may_receive(topic, None),
-            None => !deny.is_empty() && !allow.iter().any(|entry| entry.starts_with("$MQTT.")),
+            None => !lists.deny.is_empty() && !lists.allows_mqtt_by_name(),
         }
     }
 

@@ -664,7 +664,7 @@ fn reload_log_matches_nats_server() {
         ("write_deadline: 90s", "Reloaded: write_deadline = 1m30s"),
         ("queue_balance: random", "Reloaded: queue_balance = random"),
         ("no_fast_producer_stall: true", "Reloaded: fast producers will not be stalled"),
-        ("stall_for_slow_consumers: true", "Reloaded: stall_for_slow_consumers = true"),
+        ("stall_for_slow_consumers: false", "Reloaded: stall_for_slow_consumers = false"),
         ("client_advertise: \"a:1\"", "Reload: client_advertise = a:1"),
         ("pid_file: f", "Reloaded: pid_file = f"),
         ("ports_file_dir: f", "Reloaded: ports_file_dir = f"),

@@ -6,7 +6,10 @@
 //! If a leaf node extends its hub's JetStream, subjects that normally stay on their side cross the
 //! connection.
 
+use std::sync::Arc;
+
 use ringmesh_auth::Identity;
+use ringmesh_auth::permissions::Permissions;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
 use ringmesh_base::subject::SharedName;
@@ -51,6 +54,9 @@ pub enum Action {
     Authenticate(Box<Connect>),
     /// Bind an outbound connection to its account and permissions, and start its keepalive.
     OpenSession(Box<Identity>),
+    /// Replace the permissions of the open connection, and bring the peer's view of our interest in
+    /// line with them.
+    SetPermissions(Option<Arc<Permissions>>),
     /// Close the previous connection of the same leaf node, which may be on another shard.
     Evict(ConnId),
     /// Record which origin cluster the peer belongs to, and let the connection carry messages.

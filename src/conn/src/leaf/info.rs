@@ -5,15 +5,18 @@
 //! permissions there. Each function pushes an `Action`, which the shard carries out. Nothing is
 //! sent if the server has no leaf node listener.
 
-use ringmesh_auth::permissions::Lists;
+use std::sync::Arc;
+
+use ringmesh_auth::permissions::{Lists, Permissions, Rules};
+use ringmesh_base::close::CloseReason;
 use ringmesh_proto::leaf_handshake::{ExtensionVerdict, LeafInfo};
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_transport::Mode;
 
-use super::action::Action;
+use super::action::{Action, Severity};
 use super::permissions::LOOP_SUBJECTS;
 use super::view::View;
-use crate::Session;
+use crate::{Disconnect, Session};
 
 /// Sends the INFO that opens the handshake, with the nonce and the compression mode.
 pub fn send_first_info(session: &Session, view: &View<'_>, out: &mut Vec<Action>) {
@@ -44,18 +47,63 @@ pub(super) fn send_binding(
     out: &mut Vec<Action>,
 ) {
     send_info(session, view, out, |info| {
-        info.connect_info = true;
-        info.remote_account = view.account.name.to_owned();
-        info.acc_is_sys = view.is_system();
-        if let Some(permissions) = &session.permissions {
-            // Seen from the leaf node: it imports what it may subscribe to, and exports what it may
-            // publish.
-            info.import = subject_rules(&permissions.rules().subscribe);
-            info.export = subject_rules(&permissions.rules().publish);
-        }
+        bind(info, session.permissions.as_deref(), session, view);
         info.ringmesh_extension = verdict;
-        info.is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh);
     });
+}
+
+/// Gives an open connection new permissions, and repeats the binding with them. Closing the
+/// connection instead would lose the messages on all subjects until the leaf node is back.
+///
+/// A nats-server is not told, and keeps to its old permissions as well until it reconnects. It
+/// would replace all its deny rules, including those that keep its JetStream apart from ours.
+///
+/// # Errors
+/// The change needs a new handshake: it decides whether the connection extends JetStream, or the
+/// peer is a nats-server that acts as the hub, and so punishes what its old permissions forbid.
+pub fn change_permissions(
+    permissions: Option<Arc<Permissions>>,
+    session: &Session,
+    view: &View<'_>,
+    out: &mut Vec<Action>,
+) -> Result<(), Disconnect> {
+    let is_unrestricted = permissions.as_ref().is_none_or(|new| *new.rules() == Rules::default());
+    let needs_handshake = session.state.leaf().is_none_or(|leaf| {
+        !leaf.has_joined
+            || (leaf.connect.is_hub && !leaf.connect.is_ringmesh)
+            || leaf.extension.is_some()
+            || (leaf.connect.ringmesh_extension.is_some() && is_unrestricted)
+    });
+    if needs_handshake {
+        return Err(CloseReason::PermissionsChanged.into());
+    }
+    if session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh) {
+        send_info(session, view, out, |info| bind(info, permissions.as_deref(), session, view));
+    } else {
+        let text = "A nats-server makes use of added permissions only once it reconnects";
+        out.push(Action::Log(Severity::Info, text.into()));
+    }
+    out.push(Action::SetPermissions(permissions));
+    Ok(())
+}
+
+/// Makes an INFO the binding.
+fn bind(
+    info: &mut LeafInfo,
+    permissions: Option<&Permissions>,
+    session: &Session,
+    view: &View<'_>,
+) {
+    info.connect_info = true;
+    info.remote_account = view.account.name.to_owned();
+    info.acc_is_sys = view.is_system();
+    if let Some(permissions) = permissions {
+        // Seen from the leaf node: it imports what it may subscribe to, and exports what it may
+        // publish.
+        info.import = subject_rules(&permissions.rules().subscribe);
+        info.export = subject_rules(&permissions.rules().publish);
+    }
+    info.is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh);
 }
 
 fn send_info(

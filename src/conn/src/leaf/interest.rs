@@ -9,7 +9,7 @@
 //! their decisions directly instead of building a list of actions.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use ringmesh_auth::permissions::{Permissions, namespace};
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot};
@@ -38,6 +38,9 @@ pub struct Advertiser {
     len: usize,
     /// The connections that have yet to receive part of the existing interest.
     syncs: VecDeque<SyncCursor>,
+    /// The earlier permissions of each connection whose sync has yet to withdraw the interest that
+    /// only they let it see.
+    replaced: BTreeMap<ConnSlot, Vec<Option<Arc<Permissions>>>>,
     /// The subjects that are advertised without subscribers (`implicit_interest`), as they were
     /// last added to the total. `None` until they are first needed.
     implicit: Option<Vec<(AccountId, FilterBuf)>>,
@@ -99,6 +102,12 @@ impl<'a> Recipient<'a> {
             && may_publish_to(self.leaf, self.permissions, key)
     }
 
+    /// Whether the peer has been able to learn of this interest under `replaced` permissions.
+    fn has_seen(&self, key: &InterestKey<'_>, replaced: &[Option<Arc<Permissions>>]) -> bool {
+        let may_see = |permissions| Recipient { permissions, ..*self }.may_see(key);
+        replaced.iter().map(Option::as_deref).any(may_see)
+    }
+
     /// The subscriber count to advertise. A hub sees only this server's interest, because each
     /// member of this cluster has its own connection to it.
     fn weight(&self, total: Sum, withheld: Sum) -> u32 {
@@ -135,6 +144,7 @@ impl Advertiser {
         let Some(slots) = self.accounts.get_mut(&account) else { return false };
         let Some(position) = slots.iter().position(|other| *other == slot) else { return false };
         slots.remove(position);
+        self.replaced.remove(&slot);
         if slots.is_empty() {
             self.accounts.remove(&account);
         }
@@ -160,8 +170,15 @@ impl Advertiser {
         mut send: impl FnMut(ConnSlot, u32),
     ) {
         for &slot in self.slots_of(change.key.account) {
-            if let Some(weight) = recipient(slot).and_then(|peer| peer.weight_after(change)) {
+            let Some(peer) = recipient(slot) else { continue };
+            if let Some(weight) = peer.weight_after(change) {
                 send(slot, weight);
+            } else if let Some(replaced) = self.replaced.get(&slot)
+                && change.after.all() == 0
+                && peer.has_seen(&change.key, replaced)
+            {
+                // The interest has ended before the sync could withdraw it.
+                send(slot, 0);
             }
         }
     }
@@ -174,6 +191,14 @@ impl Advertiser {
     /// Queues a sync of all existing interest to a connection.
     pub fn start_sync(&mut self, conn: Token) {
         self.syncs.push_back(SyncCursor::new(conn));
+    }
+
+    /// Queues a sync to a connection whose permissions were `replaced`. It also withdraws the
+    /// interest that the peer may no longer see, or the peer would never learn of its end.
+    pub fn restart_sync(&mut self, conn: Token, replaced: Option<Arc<Permissions>>) {
+        self.replaced.entry(ConnSlot::of(conn)).or_default().push(replaced);
+        self.syncs.retain(|sync| sync.conn != conn);
+        self.start_sync(conn);
     }
 
     /// The connection that [`continue_sync`](Self::continue_sync) serves next. It may have closed.
@@ -192,13 +217,20 @@ impl Advertiser {
     ) {
         let (Some(mut sync), Some(recipient)) = (self.syncs.pop_front(), recipient) else { return };
         let batch = sync.advance(total, SYNC_BATCH_SIZE);
-        for (key, sum) in total.range(batch.entries).filter(|(key, _)| recipient.may_see(key)) {
-            let weight = recipient.weight(sum, recipient.withheld.sum(key));
-            if weight > 0 {
-                send(key, weight);
+        let slot = ConnSlot::of(sync.conn);
+        let replaced = self.replaced.get(&slot).map_or(&[][..], Vec::as_slice);
+        for (key, sum) in total.range(batch.entries) {
+            let is_visible = recipient.may_see(&key);
+            if is_visible || recipient.has_seen(&key, replaced) {
+                let weight = recipient.weight(sum, recipient.withheld.sum(key));
+                if weight > 0 {
+                    send(key, if is_visible { weight } else { 0 });
+                }
             }
         }
-        if !batch.is_last {
+        if batch.is_last {
+            self.replaced.remove(&slot);
+        } else {
             self.syncs.push_back(sync);
         }
     }
@@ -310,9 +342,10 @@ fn refusal(
         return is_own.then_some(InterestVerdict::Loop);
     }
     let permissions = session.permissions.as_ref()?;
-    // Accept a wildcard subscription, and any subscription of a hub. The permissions are then
-    // applied to each message on delivery.
+    // Accept a wildcard subscription, any subscription of a hub, and one that may have crossed a
+    // change of the permissions. The permissions are then applied to each message on delivery.
     if session.kind == ConnectionKind::OutboundLeaf
+        || leaf.has_new_permissions
         || subject::has_wildcard(subject)
         || permissions.may_subscribe(subject, fence::for_permissions(queue))
     {

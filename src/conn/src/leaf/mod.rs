@@ -34,7 +34,7 @@ mod view;
 pub use action::{Action, Extended, Severity};
 pub use extension::{is_imported_by_peer, reconcile_extension};
 pub use inbound::{Inbound, reject_duplicate};
-pub use info::{send_first_info, send_updated_info};
+pub use info::{change_permissions, send_first_info, send_updated_info};
 pub use interest::{
     Advertiser, InterestChange, InterestVerdict, Recipient, implicit_interest, judge_interest,
     record_interest,

@@ -329,11 +329,16 @@ impl Outbound {
             }
             // `connect_info` marks an INFO that confirms CONNECT and carries our permissions.
             Phase::Connecting { .. } if info.connect_info => self.join(info, session, view, out),
-            // The permissions changed: reconnect to resynchronize interest.
             Phase::Joined { import, export }
                 if info.connect_info && (*import != info.import || *export != info.export) =>
             {
-                Err(CloseReason::PermissionsChanged.into())
+                // Whether a connection extends JetStream is decided in the handshake.
+                if session.state.leaf().is_some_and(|leaf| leaf.extension.is_some()) {
+                    return Err(CloseReason::PermissionsChanged.into());
+                }
+                out.push(Action::SetPermissions(hub_permissions(&info, &self.hub)));
+                self.phase = Phase::Joined { import: info.import, export: info.export };
+                Ok(())
             }
             Phase::Connecting { .. } | Phase::Joined { .. } => Ok(()),
         }

@@ -20,6 +20,9 @@ pub struct Leaf {
     pub has_joined: bool,
     /// The number of the peer's subscriptions.
     pub subscriptions: u32,
+    /// The permissions have changed since the handshake. What the peer had sent by then can violate
+    /// them, so a violation no longer closes the connection.
+    pub has_new_permissions: bool,
     /// The connection uses WebSocket.
     pub is_websocket: bool,
     /// The compression setting, once negotiated.

@@ -22,6 +22,13 @@ const MEMORY_FACTOR: u32 = 8;
 /// The longest that a recipient lags after catching up.
 const MEMORY_MAX: Duration = Duration::from_secs(10);
 
+/// Each byte that a recipient reads buys it this many nanoseconds as a [reader](Lag::is_reading).
+/// That is 6.4 MB/s, the rate to which nats-server slows a publisher of small messages.
+const NANOS_PER_BYTE: u64 = 156;
+/// The time without progress after which a peer has stopped reading. It covers a garbage
+/// collection, and the large steps in which a socket's send buffer becomes free.
+pub(super) const STOPPED_AFTER: Duration = Duration::from_millis(500);
+
 /// The recent backlog of a link.
 #[derive(Debug, Default)]
 pub struct Lag {
@@ -29,6 +36,10 @@ pub struct Lag {
     behind_since: Option<Time>,
     /// Until when the recipient lags because of earlier backlogs.
     until: Time,
+    /// Until when the recipient counts as reading.
+    reads_until: Time,
+    /// The latest send came before the time that the earlier ones had bought was up.
+    is_steady: bool,
     /// If the recipient is another server: its latest report on whether its own subscribers keep
     /// up.
     pub reported: Recipients,
@@ -50,6 +61,22 @@ impl Lag {
         }
     }
 
+    /// Records that the socket has taken bytes.
+    #[inline]
+    pub fn on_sent(&mut self, now: Time, bytes: usize) {
+        let earned = Duration::from_nanos(bytes as u64 * NANOS_PER_BYTE);
+        // Publishers are checked right after progress, so one send alone must not count.
+        self.is_steady = now < self.reads_until;
+        self.reads_until = (self.reads_until.max(now) + earned).min(now + STOPPED_AFTER);
+    }
+
+    /// Whether the recipient reads fast enough that its publishers may be held to its pace. If any
+    /// progress counted, a phone that reads 100 KB/s would hold a feed to that rate for ever.
+    #[must_use]
+    pub fn is_reading(&self, now: Time) -> bool {
+        self.is_steady && now < self.reads_until
+    }
+
     /// Whether the queue was above its high-water mark at the last update.
     #[must_use]
     pub const fn is_behind(&self) -> bool {
@@ -68,6 +95,17 @@ impl Lag {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_recipient_counts_as_reading_only_while_it_keeps_the_rate() {
+        let at = |millis| Time::ZERO + Duration::from_millis(millis);
+        for (bytes, expected) in [(1_000, false), (600_000, false), (700_000, true)] {
+            let mut lag = Lag::default();
+            (0..=100).for_each(|step| lag.on_sent(at(step * 100), bytes));
+            assert_eq!(lag.is_reading(at(10_000)), expected, "{bytes} bytes per 100 ms");
+            assert!(!lag.is_reading(at(10_000) + STOPPED_AFTER));
+        }
+    }
 
     #[test]
     fn a_recipient_lags_in_proportion_to_the_time_that_it_was_behind() {

@@ -36,7 +36,7 @@ use ringmesh_transport::Transport;
 use super::account_queues::AccountQueues;
 use super::age::OutputAge;
 use super::kind::LinkKind;
-use super::lag::Lag;
+use super::lag::{Lag, STOPPED_AFTER};
 use super::pool::Pool;
 use super::queue::Queue;
 use super::registered::Eviction;
@@ -57,9 +57,6 @@ const SEALED_EXTRA_BYTES: usize = 1 << 10;
 /// It is at least what the shard receives in one turn. If a turn sent less than it received, the
 /// queue would outgrow the CPU cache although the route has bandwidth to spare.
 const ROUTE_BATCH_BYTES: usize = 1 << 20;
-/// The time without progress after which a peer has stopped reading. It covers a garbage
-/// collection, and the large steps in which a socket's send buffer becomes free.
-const STOPPED_AFTER: Duration = Duration::from_millis(500);
 
 /// Slow consumer limits of a connection.
 #[derive(Clone, Copy, Debug)]

@@ -112,8 +112,13 @@ impl Pool {
         };
         let block = match self.shared.iter().rposition(fits) {
             Some(at) => self.take_shared(at),
-            // Round up, so that the block can be reused for similar sizes.
-            None => Arc::new(Block::Heap(Vec::with_capacity(len.next_power_of_two().max(min)))),
+            // Round up, so that the block can be reused for similar sizes, but only by an eighth.
+            // A payload of 64 KiB and its CRLF would otherwise take twice its size of the memory
+            // limit.
+            None => {
+                let capacity = len.next_multiple_of((len.next_power_of_two() / 16).max(1));
+                Arc::new(Block::Heap(Vec::with_capacity(capacity.max(min))))
+            }
         };
         self.shared_bytes_in_use += block.capacity();
         block
@@ -251,7 +256,7 @@ mod tests {
             (MemoryShare::default(), 500_000, 8),
             (MemoryShare::default(), 10_000, SHARED_FREE_MAX),
             (small, 1_000_000, 0),
-            (small, 10_000, 5),
+            (small, 10_000, 8),
         ] {
             let mut pool = Pool { memory, ..Pool::default() };
             // The second burst reuses the blocks of the first.

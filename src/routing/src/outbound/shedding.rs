@@ -2,8 +2,9 @@
 //!
 //! A slow client is closed. Closing a slow link to another server would cut off everyone who shares
 //! the link, so its publishers are made to wait instead. If this server reaches its memory limit
-//! all the same, it picks a link to *shed*: for 50 ms, the link drops new messages of the accounts
-//! that have a backlog on it. Control lines such as PING and interest are never dropped.
+//! all the same, because a nats-server or ever new connections keep sending, it picks a link to
+//! *shed*: for 50 ms, the link drops new messages of the accounts that have a backlog on it.
+//! Control lines such as PING and interest are never dropped.
 //!
 //! This module holds a link's state for that. `RecipientLoad::admit_to_server` makes the decision
 //! for each message.

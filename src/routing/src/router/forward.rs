@@ -48,7 +48,7 @@ pub(super) enum Plain {
     Absent,
     /// They have already had a copy, and this second copy replaces a delivery to a queue group
     /// member that had left. So this copy is marked as being for queue groups only. A nats-server
-    /// does not know the mark, and delivers the message to them again.
+    /// does not know the mark, so it gets such a copy only if it has no plain subscribers.
     Served,
 }
 
@@ -350,5 +350,9 @@ pub(super) fn may_go_to_leaf(
         guard.may_forward(subject, message.reply.map(Subject::as_bytes), queue)
     });
     let subject = namespace::strip_gateway_prefix(subject);
+    // An MQTT publisher would get no acknowledgement, and no hint why.
+    if !is_allowed && namespace::mqtt_topic(subject).is_some() {
+        links.withheld_by.set(Some(Rule::LeafMqtt));
+    }
     is_allowed && !leaf.denied.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
 }

@@ -1,17 +1,16 @@
 //! What the router observes about recipients while it delivers, for the shard's backpressure.
 //!
 //! The shard clears a `RecipientLoad`, lets one publisher's messages through the router, and then
-//! reads the result to decide whether that publisher must wait. The decision needs three facts:
+//! reads the result to decide whether that publisher must wait. The decision needs these facts:
 //!
-//! - whether any recipient keeps up, since one slow subscriber must not slow the others;
+//! - how much the publisher added to each slow client;
+//! - whether any recipient keeps up, in which case the publisher waits less, or not at all;
 //! - which lagging recipient is closest to overflowing, and how much the publisher added to it;
 //! - how much the publisher added to links to other servers that have a backlog. Such a link is
 //!   never closed for being slow, so its publishers wait even if other recipients keep up.
 //!
 //! A recipient is *slow* while it has a backlog that its socket does not take. A link to a server
 //! sheds messages only as a last resort.
-
-use std::collections::BTreeMap;
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_proto::route::Recipients;
@@ -37,21 +36,35 @@ pub struct RecipientLoad {
     slowest: Option<Slowest>,
     /// Whether to record every slow client (`stall_for_slow_consumers`). Never cleared.
     pub tracks_slow_clients: bool,
-    slow_clients: BTreeMap<ConnSlot, Slowest>,
+    slow_clients: Vec<Slowest>,
+    /// Whether a client is in `slow_clients`, by slot.
+    is_listed: Vec<bool>,
     /// Some lagging recipient has room for more messages at the moment.
     has_room: bool,
     /// A stream that keeps up has received a message.
     pub has_stored: bool,
     /// What the publisher has added to links to other servers that have a backlog.
     pub to_servers: Vec<Addition>,
-    /// An account whose JetStream queue the publisher's messages have filled beyond its high-water
-    /// mark.
-    pub congested: Option<AccountId>,
+    /// The JetStream queues that the publisher's messages have filled beyond their high-water mark.
+    pub congested: Vec<Congestion>,
     /// How much more [`work`](ringmesh_base::work) it took to match the last message than to
     /// deliver it.
     pub excess_work: u64,
     /// The messages that links have shed since the start. Never cleared.
     pub shed_msgs: u64,
+}
+
+/// A JetStream queue for which a publisher must wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Congestion {
+    /// The account of the queue.
+    pub account: AccountId,
+    /// The account in which the messages were published. It differs behind a stream import.
+    pub published_in: AccountId,
+    /// The messages came over a route, a gateway or a stream import, so the wait affects others.
+    pub is_shared: bool,
+    /// The queue has reached its limit, although a route or gateway was asked to send less.
+    pub is_full: bool,
 }
 
 /// Messages that a publisher has added to one queue.
@@ -95,7 +108,7 @@ impl RecipientLoad {
     /// Starts over, for another publisher.
     pub fn clear(&mut self) {
         self.clear_recipients();
-        self.congested = None;
+        self.congested.clear();
         self.excess_work = 0;
     }
 
@@ -103,8 +116,8 @@ impl RecipientLoad {
     pub fn clear_recipients(&mut self) {
         self.healthy.clear();
         self.slowest = None;
-        if !self.slow_clients.is_empty() {
-            self.slow_clients.clear();
+        while let Some(client) = self.slow_clients.pop() {
+            self.is_listed[client.slot.index()] = false;
         }
         self.has_room = false;
         self.has_stored = false;
@@ -118,6 +131,13 @@ impl RecipientLoad {
         self.to_servers.retain(|added| added.account != account || !is_leaf(added.slot));
     }
 
+    /// Records a JetStream queue for which the publisher must wait.
+    pub fn note_congestion(&mut self, congestion: Congestion) {
+        if !self.congested.contains(&congestion) {
+            self.congested.push(congestion);
+        }
+    }
+
     /// Whether any recipient was reached.
     #[must_use]
     pub const fn has_recipients(&self) -> bool {
@@ -127,7 +147,7 @@ impl RecipientLoad {
     /// Whether nothing on this shard can be a reason for the publisher to wait.
     #[must_use]
     pub const fn is_light(&self) -> bool {
-        self.slowest.is_none() && self.to_servers.is_empty() && self.congested.is_none()
+        self.slowest.is_none() && self.to_servers.is_empty() && self.congested.is_empty()
     }
 
     /// Whether there were recipients, and all of them are slow at the moment.
@@ -144,7 +164,7 @@ impl RecipientLoad {
 
     /// What the publisher has added to each slow client, if `tracks_slow_clients` is set.
     pub fn to_slow_clients(&self, links: &LinkTable) -> impl Iterator<Item = Addition> {
-        self.slow_clients.values().filter_map(move |client| client.addition(links))
+        self.slow_clients.iter().filter_map(move |client| client.addition(links))
     }
 
     /// Records a delivery, before it is queued. `is_slow` is the result of [`Link::is_slow`].
@@ -177,7 +197,12 @@ impl RecipientLoad {
         };
         let before = Slowest { slot, account, urgency, out_msgs: link.out_msgs, pending_bytes };
         if self.tracks_slow_clients && is_slow && !link.leads_to_server() {
-            self.slow_clients.entry(slot).or_insert(before);
+            if self.is_listed.len() <= slot.index() {
+                self.is_listed.resize(slot.index() + 1, false);
+            }
+            if !std::mem::replace(&mut self.is_listed[slot.index()], true) {
+                self.slow_clients.push(before);
+            }
         }
         match &mut self.slowest {
             Some(known) if (known.slot, known.account) == (slot, account) => {

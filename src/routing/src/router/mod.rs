@@ -67,7 +67,7 @@ pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{AsKey, InterestKey, WeightedInterest};
 pub use internal::{InternalId, JetStreamSubscription};
-pub use load::{Addition, RecipientLoad};
+pub use load::{Addition, Congestion, RecipientLoad};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
     SESSIONS, Sharing, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject,
@@ -480,6 +480,8 @@ pub struct Router {
     pub balancer: Balancer,
     /// Queue members that have rejected the current message.
     refused: Vec<Chosen>,
+    /// The links that must not get the current message, if it is redirected. See `note_served`.
+    served_links: Vec<ConnSlot>,
     /// A buffer for repeated messages that are copied to several recipients.
     scratch: Vec<u8>,
     /// Whether the sublists cache their matches.
@@ -520,6 +522,7 @@ impl Router {
             random: fastrand::Rng::with_seed(seed),
             balancer: Balancer::new(seed),
             refused: Vec::new(),
+            served_links: Vec::new(),
             scratch: Vec::new(),
             is_cached: true,
         };

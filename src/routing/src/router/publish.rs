@@ -94,7 +94,9 @@ impl Router {
         let mut matching = work::MESSAGE + matches.work;
         // A message is redirected when the queue group member for which it was meant has left.
         // Plain subscribers have already got it, so it is only for the queue groups that it names.
-        if !message.origin.is_redirected() {
+        if message.origin.is_redirected() {
+            publication.router.note_served(publication.links, matches);
+        } else {
             matching += matches.plain.len() as u64 * work::MEMBER;
             publication.publish_to_plain(matches, message);
         }

@@ -395,6 +395,7 @@ impl Publication<'_> {
             _ => Rank::of(owner, self.links, &queue.name),
         };
         if rank != allowed.rank
+            || (message.origin.is_redirected() && self.router.would_repeat(owner))
             || owner.leaf_cluster().is_some_and(|cluster| self.scope.excluded.contains(cluster))
         {
             return false;

@@ -5,7 +5,8 @@
 //! that has a member.
 //!
 //! Invariant: a redirected message is for its queue group only, wherever it goes from here.
-//! Subscribers outside the group have already had their copy; see [`Plain::Served`].
+//! Subscribers outside the group have already had their copy; see [`Plain::Served`]. A nats-server
+//! cannot be told so. If it has such subscribers, it does not get the message again.
 
 use ringmesh_base::ids::{ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;
@@ -15,7 +16,7 @@ use super::forward::{Audience, Plain, Scope};
 use super::queue_group::health;
 use super::{Delivery, Message, RemoteTarget, Router};
 use crate::outbound::LinkTable;
-use crate::sublist::{Eligible, Importer, Member, Owner};
+use crate::sublist::{Eligible, Importer, Matches, Member, Owner};
 
 /// The disadvantages of redirecting a message to a target. The derived order compares the fields
 /// from the top, so the gravest drawback comes first. The smallest value is preferred.
@@ -24,9 +25,6 @@ struct Drawbacks {
     /// The state of the link to the target. Behind a link that has failed or is silent, the message
     /// may be late or lost.
     health: LinkHealth,
-    /// The target is a nats-server with subscribers outside the group, which would get the message
-    /// a second time.
-    repeats: bool,
     /// The target is in another cluster.
     is_gateway: bool,
     /// The message is from a leaf node, and the target stands for the leaf nodes of another server.
@@ -82,23 +80,18 @@ impl Router {
         let stays_here = message.origin.was_redirected_remotely()
             && !message.origin.may_detour()
             && groups.others(queue).filter_map(owner).any(is_own_leaf);
-        // `matches.plain` are the subscriptions outside queue groups. Only a Ringmesh server can be
-        // told to skip them.
-        let repeats = |slot: ConnSlot| {
-            links.at(slot).is_some_and(|link| !link.kind.is_ringmesh())
-                && matches
-                    .plain
-                    .iter()
-                    .any(|plain| owner(*plain).and_then(Owner::link) == Some(slot))
-        };
+        let served: Vec<_> =
+            served_links(links, matches.plain.iter().copied().filter_map(owner)).collect();
         let assess = |member| {
             let owner = owner(member).filter(|owner| !(stays_here && owner.is_routed()))?;
+            if owner.link().is_some_and(|slot| served.contains(&slot)) {
+                return None;
+            }
             let target = scope.target(links, owner, message, Some(group))?;
             let drawbacks = Drawbacks {
                 health: owner
                     .link()
                     .map_or(LinkHealth::Connected, |slot| health(links, slot, group)),
-                repeats: owner.link().is_some_and(repeats),
                 is_gateway: matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)),
                 may_be_isolated: owner.is_routed()
                     && owner.is_leaf()
@@ -116,6 +109,19 @@ impl Router {
             self.send(links, slot, message, audience, &mut Delivery::default());
         }
         Some(target)
+    }
+
+    /// Records the links that a redirected message must not take, before a member is drawn for it.
+    #[cold]
+    pub(super) fn note_served(&mut self, links: &LinkTable, matches: &Matches) {
+        let plain = matches.plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
+        self.served_links.clear();
+        self.served_links.extend(served_links(links, plain.map(|plain| plain.owner)));
+    }
+
+    /// Whether a redirected message would reach subscribers a second time on its way to `owner`.
+    pub(super) fn would_repeat(&self, owner: Owner) -> bool {
+        link_to(owner).is_some_and(|slot| self.served_links.contains(&slot))
     }
 
     fn redirect_scope(&self, message: &Message<'_>) -> Scope {
@@ -147,4 +153,19 @@ impl Router {
         };
         queue.into_iter().flat_map(|queue| groups.others(queue)).filter_map(shard).collect()
     }
+}
+
+/// The links to nats-servers that lead to one of the `plain` subscribers, which are outside queue
+/// groups.
+fn served_links(
+    links: &LinkTable,
+    plain: impl Iterator<Item = Owner>,
+) -> impl Iterator<Item = ConnSlot> {
+    let is_foreign = |slot: &ConnSlot| links.at(*slot).is_some_and(|link| !link.kind.is_ringmesh());
+    plain.filter_map(link_to).filter(is_foreign)
+}
+
+/// The link of this shard behind which a subscriber is, in whichever account.
+const fn link_to(owner: Owner) -> Option<ConnSlot> {
+    if let Owner::Import(Importer::Leaf(slot, _)) = owner { Some(slot) } else { owner.link() }
 }

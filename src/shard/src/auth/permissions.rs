@@ -75,6 +75,7 @@ impl LoginDriver<'_> {
         account: AccountId,
         permissions: Option<Arc<Permissions>>,
     ) {
+        let is_same_account = self.conns.sessions.get(slot).is_some_and(|it| it.account == account);
         if let Some(client) = self.conns.sessions.known_mut(slot) {
             client.permissions.clone_from(&permissions);
             // The cached control line was authorized under the old permissions.
@@ -87,7 +88,12 @@ impl LoginDriver<'_> {
             Box::new(Guard::new(permissions, options.enforcement, memory))
         };
         if let Some(link) = self.conns.links.known_mut(slot) {
-            link.guard = permissions.map(guard);
+            let earlier = std::mem::replace(&mut link.guard, permissions.map(guard));
+            if let (Some(guard), Some(earlier)) = (&mut link.guard, earlier)
+                && is_same_account
+            {
+                guard.succeed(*earlier);
+            }
         }
     }
 }

@@ -271,6 +271,7 @@ impl Writer<'_> {
         }
         if bytes > 0 {
             link.progress_at = now;
+            link.lag.on_sent(now, bytes);
         }
         link.queue.complete(pool, batch, bytes);
         link.age.on_sent(bytes);

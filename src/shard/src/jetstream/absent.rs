@@ -14,7 +14,7 @@ use ringmesh_base::report::{
     JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage,
 };
 use ringmesh_ring::{FileOutcome, RegisteredPool, Time, Token};
-use ringmesh_routing::router::{Delivered, Message, Requester};
+use ringmesh_routing::router::{Congestion, Delivered, Message, Requester};
 
 use crate::JetStreamOpener;
 use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
@@ -100,11 +100,11 @@ impl JetStreamDriver<'_> {
 
 impl Pipeline<'_> {
     pub(crate) fn enqueue_for_jetstream(&mut self, _: &Message<'_>, _: &mut Vec<Delivered>) {}
-    pub(crate) fn enqueue_imported(&mut self, _: Delivered) {}
+    pub(crate) fn enqueue_imported(&mut self, _: &Message<'_>, _: Delivered) {}
 }
 
 impl FlowControl<'_> {
-    pub(crate) fn throttle(&mut self, _: PublisherId, _: AccountId) {}
+    pub(crate) fn throttle(&mut self, _: PublisherId, _: Congestion) {}
 }
 
 impl Connections {

@@ -39,9 +39,11 @@ use ringmesh_jetstream::{
 };
 use ringmesh_ring::{Clocks, FileOutcome, Time, Token};
 use ringmesh_routing::mailbox::{HoldCause, ShardMessage};
-use ringmesh_routing::router::{Delivered, InterestKey, InternalId, Message, Requester};
+use ringmesh_routing::router::{
+    Congestion, Delivered, InterestKey, InternalId, Message, Requester,
+};
 
-use super::inbox::{Inbox, Ingress};
+use super::inbox::Inbox;
 use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
 use crate::imports::rules::ImportRules;
 use crate::inline::Turn;
@@ -498,12 +500,14 @@ impl JetStreamDriver<'_> {
         }
         jetstream.take_ops(self.cx.now, &mut self.conns.ops);
         self.advance_phase(jetstream);
+        let release = self.services.jetstream_host.inbox.next_deadline();
+        let deadline = || jetstream.next_deadline().into_iter().chain(release).min();
         self.services.jetstream_host.schedule = if !jetstream.is_idle() {
             Schedule::Busy
         } else if !self.flow.backpressure.holds.blocks_any_jetstream() {
-            Schedule::Idle(jetstream.next_deadline())
+            Schedule::Idle(deadline())
         } else {
-            Schedule::Polling(jetstream.next_deadline())
+            Schedule::Polling(deadline())
         };
     }
 
@@ -511,7 +515,7 @@ impl JetStreamDriver<'_> {
     /// requests per account, so they need no throttling.
     fn enqueue_forwarded(&mut self, jetstream: &mut JetStream) {
         for message in jetstream.take_forwarded() {
-            self.services.jetstream_host.inbox.push(message, Ingress::Local);
+            self.services.jetstream_host.inbox.push(message);
         }
     }
 
@@ -550,8 +554,8 @@ impl JetStreamDriver<'_> {
     /// the publishers that may continue.
     fn update_backlogs(&mut self, jetstream: &JetStream) {
         self.services.jetstream_host.inbox.set_backlogs(jetstream.backlogs());
-        for publisher in self.services.jetstream_host.inbox.take_released() {
-            self.flow_control().send_hold(publisher, HoldCause::JetStream, false);
+        for (publisher, cause) in self.services.jetstream_host.inbox.take_released(self.cx.now) {
+            self.flow_control().send_hold(publisher, HoldCause::JetStream(cause), false);
         }
     }
 }
@@ -563,33 +567,41 @@ impl Pipeline<'_> {
         message: &Message<'_>,
         copies: &mut Vec<Delivered>,
     ) {
-        // Routes and gateways carry the messages of many accounts. Pausing them for one account's
-        // full queue would stall the other accounts, so the inbox must know the kind of source.
-        let is_shared = message.origin.provenance().is_multiplexed();
-        let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
         // The client that an advisory may name. If it is connected to another shard, that shard has
         // sent its description along with the message.
         let requester =
             self.routing.incoming.requester.take().or_else(|| self.conns.audited_client(message));
-        for mut message in copies.extract_if(.., |copy| copy.subscription.is_jetstream()) {
-            let account = message.account;
-            message.requester.clone_from(&requester);
-            let is_for_stream = message.subscription.is_stream();
-            self.routing.router.work += work::stream_message(message.body.len());
-            // `push` returns whether the publisher should be throttled.
-            if self.services.jetstream_host.inbox.push(message, ingress) {
-                self.routing.router.load.congested = Some(account);
-            } else {
-                self.routing.router.load.has_stored |= is_for_stream;
-            }
+        for mut copy in copies.extract_if(.., |copy| copy.subscription.is_jetstream()) {
+            copy.requester.clone_from(&requester);
+            let is_for_stream = copy.subscription.is_stream();
+            let keeps_up = self.enqueue(message, copy);
+            self.routing.router.load.has_stored |= is_for_stream && keeps_up;
         }
     }
 
-    /// Queues a message that has crossed an import. Its publisher is not throttled, because an
-    /// importer could otherwise stall the exporter.
-    pub(crate) fn enqueue_imported(&mut self, message: Delivered) {
-        self.routing.router.work += work::stream_message(message.body.len());
-        self.services.jetstream_host.inbox.push(message, Ingress::Shared);
+    /// Queues the copy of a message that has crossed a stream import.
+    pub(crate) fn enqueue_imported(&mut self, message: &Message<'_>, copy: Delivered) {
+        self.enqueue(message, copy);
+    }
+
+    /// Queues one copy of a message. Returns false if its publisher must wait.
+    fn enqueue(&mut self, message: &Message<'_>, copy: Delivered) -> bool {
+        let account = copy.account;
+        self.routing.router.work += work::stream_message(copy.body.len());
+        let (inbox, load) =
+            (&mut self.services.jetstream_host.inbox, &mut self.routing.router.load);
+        if !inbox.push(copy) {
+            return true;
+        }
+        let is_multiplexed = message.origin.provenance().is_multiplexed();
+        let is_shared = is_multiplexed || account != message.account;
+        let cause =
+            Congestion { account, published_in: message.account, is_shared, is_full: false };
+        load.note_congestion(cause);
+        if is_multiplexed && inbox.is_full(account) {
+            load.note_congestion(Congestion { is_full: true, ..cause });
+        }
+        false
     }
 }
 
@@ -605,10 +617,13 @@ impl Connections {
 }
 
 impl FlowControl<'_> {
-    /// Makes a publisher wait for the congested queue of `account`.
-    pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
-        if self.services.jetstream_host.inbox.throttle(publisher, account) {
-            self.send_hold(publisher, HoldCause::JetStream, true);
+    /// Makes a publisher wait for a congested queue.
+    pub(crate) fn throttle(&mut self, publisher: PublisherId, cause: Congestion) {
+        let host = &mut self.services.jetstream_host;
+        if host.inbox.throttle(publisher, cause, self.cx.now) {
+            // The account may be blocked, and only a run sets the deadline of the wait.
+            host.schedule = Schedule::Busy;
+            self.send_hold(publisher, HoldCause::JetStream(cause), true);
         }
     }
 }
@@ -676,12 +691,9 @@ impl MessageBus for JetStreamDriver<'_> {
         let is_backlogged = self.is_backlogged(message.account);
         // JetStream can publish to itself, for example when a stream republishes into another
         // stream. It must then slow down if its own inbox is full.
-        let fills_inbox = self
-            .routing
-            .router
-            .load
-            .congested
-            .is_some_and(|account| self.services.jetstream_host.inbox.is_full(account));
+        let inbox = &self.services.jetstream_host.inbox;
+        let mut congested = self.routing.router.load.congested.iter();
+        let fills_inbox = congested.any(|queue| !queue.is_shared && inbox.is_full(queue.account));
         if delivery.has_no_recipient() {
             PublishOutcome::NoInterest
         } else if fills_inbox || is_backlogged || self.routing.router.load.all_slow() {

@@ -2,15 +2,18 @@
 //!
 //! Publishers can be faster than JetStream. The accounts take turns of 32 messages, so one
 //! account's backlog does not delay the others. As an account's queue grows, its publishers are
-//! first *throttled*: their connections are not read until the queue has drained. Routes and
-//! gateways carry other accounts too, so they cannot be throttled, and their messages are rejected
-//! instead.
+//! *throttled*: their connections are not read until the queue has drained. Routes and gateways
+//! carry other accounts too, so the server at their other end is first asked to throttle the
+//! account's publishers.
 //!
 //! | an account's queue holds | effect |
 //! |---|---|
-//! | half its [`InboxLimits`], 16,384 messages or 16 MiB | local publishers are throttled |
-//! | its limits | messages from routes, gateways and stream imports are rejected |
-//! | [`HEADROOM`] more | all messages are rejected |
+//! | half its [`InboxLimits`], 16,384 messages or 16 MiB | publishers are throttled |
+//! | its limits | routes and gateways are paused, unless they carry Raft traffic |
+//! | [`HEADROOM`] more | messages are rejected |
+//!
+//! A route, a gateway or the exporter of a stream import also serves others, which one account
+//! must not be able to stop. So it waits at most [`SHARED_PATIENCE`] for a queue that stands still.
 //!
 //! When a dequeued message is for a stream that cannot take it yet, the stream keeps it in a
 //! [`StreamBacklog`] of its own. The same thresholds apply to that backlog, but only for publishes
@@ -22,13 +25,15 @@
 //! drains completely.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::InboxLimits;
 use ringmesh_base::memory::MemoryShare;
 use ringmesh_jetstream::{JetStream, StreamBacklog};
-use ringmesh_routing::router::{Delivered, InternalId, JetStreamSubscription};
+use ringmesh_ring::Time;
+use ringmesh_routing::router::{Congestion, Delivered, InternalId, JetStreamSubscription};
 
 use crate::scheduling::PublisherId;
 
@@ -40,18 +45,16 @@ const HEADROOM: usize = 128 << 20;
 /// How many messages of one account are dequeued (*served*) before the next account's.
 const QUANTUM: usize = 32;
 
-/// How a message reached this server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ingress {
-    /// From a client, a leaf node or the server itself, all of which can be slowed down.
-    Local,
-    /// Over a route or a gateway, or through a stream import.
-    Shared,
-}
+/// As long as a client may read nothing by default.
+const SHARED_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The position of a throttled publisher's last message.
 struct ThrottledPublisher {
-    account: AccountId,
+    /// How many messages had been served when the queue or backlog last moved, and when that was.
+    progress: (u64, Time),
+    /// The publisher was released because nothing moved. It is remembered until something does, or
+    /// its next message would throttle it again.
+    has_given_up: bool,
     /// The value that the queue's `served` reaches when that message is dequeued.
     position: u64,
     /// The stream that the publisher waits for, and the position in its backlog.
@@ -104,7 +107,7 @@ pub(crate) struct Inbox {
     len: usize,
     replication: VecDeque<Delivered>,
     rejected: Vec<Delivered>,
-    throttled: BTreeMap<PublisherId, ThrottledPublisher>,
+    throttled: BTreeMap<(PublisherId, Congestion), ThrottledPublisher>,
     /// The streams' backlogs as of JetStream's last run, by the subscription id of the stream.
     backlogs: BTreeMap<InternalId, StreamBacklog>,
 }
@@ -160,7 +163,7 @@ impl Inbox {
             && self.replication.iter().chain(queues.flat_map(|queue| &queue.messages)).all(test)
     }
 
-    /// The size of a queue or backlog at which its local publishers are throttled.
+    /// The size of a queue or backlog at which its publishers are throttled.
     fn high_water(&self) -> InboxLimits {
         let InboxLimits { messages, bytes } = self.limits.halved();
         InboxLimits {
@@ -178,7 +181,7 @@ impl Inbox {
     }
 
     /// Queues or rejects a message. Returns whether its publisher should be throttled.
-    pub(crate) fn push(&mut self, message: Delivered, ingress: Ingress) -> bool {
+    pub(crate) fn push(&mut self, message: Delivered) -> bool {
         if JetStream::is_replication(&message) {
             self.replication.push_back(message);
             return false;
@@ -198,11 +201,10 @@ impl Inbox {
         // False for a publish with a reply subject to a stuck stream, which is rejected at the
         // limit instead of throttled.
         let may_wait = !(stream.has_reply && backlog.is_some_and(|backlog| backlog.is_stuck));
-        let is_rejected = match ingress {
-            Ingress::Local if may_wait => bytes >= self.limits.bytes.saturating_add(HEADROOM),
-            Ingress::Local | Ingress::Shared => {
-                messages >= self.limits.messages || bytes >= self.limits.bytes
-            }
+        let is_rejected = if may_wait {
+            bytes >= self.limits.bytes.saturating_add(HEADROOM)
+        } else {
+            messages >= self.limits.messages || bytes >= self.limits.bytes
         };
         if is_rejected {
             self.rejected.push(Delivered { header_len: 0, body: Box::default(), ..message });
@@ -215,7 +217,7 @@ impl Inbox {
             self.len += 1;
         }
         let is_congested = may_wait && backlog.is_some_and(|backlog| reaches(backlog, high_water));
-        let throttles = ingress == Ingress::Local && (is_congested || queue.reaches(high_water));
+        let throttles = is_congested || queue.reaches(high_water);
         if throttles {
             queue.congested = is_congested.then_some(stream);
         }
@@ -276,8 +278,13 @@ impl Inbox {
     }
 
     /// Throttles a publisher as [`push`](Self::push) advised. Returns false if it already was.
-    pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) -> bool {
-        let queue = &self.queues[account.index()];
+    pub(crate) fn throttle(
+        &mut self,
+        publisher: PublisherId,
+        cause: Congestion,
+        now: Time,
+    ) -> bool {
+        let queue = &self.queues[cause.account.index()];
         let position = queue.served + queue.messages.len() as u64;
         let stream = queue.congested.and_then(|stream| {
             let backlog = self.backlogs.get(&stream.subscription)?;
@@ -285,35 +292,65 @@ impl Inbox {
             // publisher's last message, so count them all.
             Some((stream, backlog.served + (backlog.messages + queue.messages.len()) as u64))
         });
-        self.throttled.insert(publisher, ThrottledPublisher { account, position, stream }).is_none()
+        if let Some(throttled) = self.throttled.get_mut(&(publisher, cause)) {
+            throttled.position = position;
+            throttled.stream = stream;
+            return false;
+        }
+        let progress = (queue.served, now);
+        let throttled = ThrottledPublisher { progress, has_given_up: false, position, stream };
+        self.throttled.insert((publisher, cause), throttled);
+        true
+    }
+
+    /// When [`take_released`](Self::take_released) must be called even if nothing moves.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        let waiting = self.throttled.iter();
+        waiting
+            .filter(|((_, cause), throttled)| cause.is_shared && !throttled.has_given_up)
+            .map(|(_, throttled)| throttled.progress.1 + SHARED_PATIENCE)
+            .min()
     }
 
     /// Removes and returns the throttled publishers that may continue.
-    pub(crate) fn take_released(&mut self) -> Vec<PublisherId> {
+    pub(crate) fn take_released(&mut self, now: Time) -> Vec<(PublisherId, Congestion)> {
         let mut released = Vec::new();
         if self.throttled.is_empty() {
             return released;
         }
         let low_water = self.high_water().halved();
-        self.throttled.retain(|publisher, throttled| {
-            let queue = &self.queues[throttled.account.index()];
+        self.throttled.retain(|&(publisher, cause), throttled| {
+            let queue = &self.queues[cause.account.index()];
+            let stream = throttled.stream.and_then(|(stream, position)| {
+                Some((stream, position, self.backlogs.get(&stream.subscription)?))
+            });
+            // A paused route delays other accounts, so it goes on as soon as there is room.
+            let mark = if cause.is_full { self.limits } else { low_water };
             // Release a publisher once its own last message has been served, even if the queue is
-            // still long. Routes are never throttled and can keep the queue above the low-water
-            // mark, which would starve local clients. But once a quarter of the headroom is in use,
-            // keep the publisher waiting, or its next messages could use up the rest and be
-            // rejected.
+            // still long. Other publishers can keep the queue above the low-water mark, which would
+            // starve this one. But once a quarter of the headroom is in use, keep the publisher
+            // waiting, or its next messages could use up the rest and be rejected.
             let bytes_max = self.limits.bytes.saturating_add(HEADROOM / 4);
             let is_served = queue.served >= throttled.position && queue.bytes < bytes_max;
-            let waits_for_stream = throttled.stream.is_some_and(|(stream, position)| {
-                self.backlogs.get(&stream.subscription).is_some_and(|backlog| {
-                    let is_served = backlog.served >= position && backlog.bytes < bytes_max;
-                    let is_exempt = stream.has_reply && backlog.is_stuck;
-                    reaches(backlog, low_water) && !is_served && !is_exempt
-                })
+            let waits_for_stream = stream.is_some_and(|(stream, position, backlog)| {
+                let is_served = backlog.served >= position && backlog.bytes < bytes_max;
+                let is_exempt = stream.has_reply && backlog.is_stuck;
+                reaches(backlog, mark) && !is_served && !is_exempt
             });
-            let waits = (queue.reaches(low_water) && !is_served) || waits_for_stream;
-            if !waits {
-                released.push(*publisher);
+            let waits = (queue.reaches(mark) && !is_served) || waits_for_stream;
+
+            let served = stream.map_or(queue.served, |(_, _, backlog)| backlog.served);
+            let has_moved = served != throttled.progress.0;
+            if has_moved {
+                throttled.progress = (served, now);
+            }
+            if throttled.has_given_up {
+                return waits && !has_moved;
+            }
+            throttled.has_given_up =
+                cause.is_shared && now - throttled.progress.1 >= SHARED_PATIENCE;
+            if !waits || throttled.has_given_up {
+                released.push((publisher, cause));
             }
             waits
         });
@@ -330,6 +367,11 @@ mod tests {
 
     const A: AccountId = AccountId(2);
     const B: AccountId = AccountId(3);
+    const LOCAL: Congestion =
+        Congestion { account: A, published_in: A, is_shared: false, is_full: false };
+    const SHARED: Congestion = Congestion { is_shared: true, ..LOCAL };
+    const PUBLISHER: PublisherId = PublisherId { shard: ShardId(0), token: Token::new(1, 1) };
+    const START: Time = Time::ZERO;
 
     fn message(account: AccountId) -> Delivered {
         Delivered {
@@ -349,12 +391,12 @@ mod tests {
     fn a_backlog_delays_another_account_by_one_quantum_at_most() {
         let mut inbox = Inbox::default();
         for account in [A; 1000].into_iter().chain([B]) {
-            inbox.push(message(account), Ingress::Local);
+            inbox.push(message(account));
         }
         let mut served = std::iter::from_fn(|| inbox.pop(|_| false));
         assert_eq!(served.position(|message| message.account == B), Some(QUANTUM));
         assert!(!inbox.has_work(|account| account == A));
-        inbox.push(message(B), Ingress::Local);
+        inbox.push(message(B));
         assert_eq!(inbox.pop(|account| account == A).map(|message| message.account), Some(B));
     }
 
@@ -375,38 +417,59 @@ mod tests {
             is_stuck: false,
         };
         inbox.set_backlogs([backlog].into_iter());
-        assert!(
-            !inbox.push(message(A), Ingress::Local) && !inbox.push(message(A), Ingress::Shared)
-        );
-        assert!(inbox.push(silent.clone(), Ingress::Local) && inbox.throttle(first, A));
-        assert!(inbox.push(request.clone(), Ingress::Local) && inbox.throttle(second, A));
-        assert!(inbox.take_rejected().is_empty() && inbox.take_released().is_empty());
-        inbox.push(silent, Ingress::Shared);
-        assert_eq!(inbox.take_rejected().len(), 1);
+        assert!(!inbox.push(message(A)));
+        assert!(inbox.push(silent) && inbox.throttle(first, LOCAL, START));
+        assert!(inbox.push(request.clone()) && inbox.throttle(second, LOCAL, START));
+        assert!(inbox.take_rejected().is_empty() && inbox.take_released(START).is_empty());
 
         inbox.set_backlogs([StreamBacklog { is_stuck: true, ..backlog }].into_iter());
-        assert_eq!(inbox.take_released(), [second]);
-        assert!(!inbox.push(request, Ingress::Local));
+        assert_eq!(inbox.take_released(START), [(second, LOCAL)]);
+        assert!(!inbox.push(request));
         assert_eq!(inbox.take_rejected().len(), 1);
         inbox.set_backlogs(std::iter::empty());
-        assert_eq!(inbox.take_released(), [first]);
+        assert_eq!(inbox.take_released(START), [(first, LOCAL)]);
+    }
+
+    /// An inbox whose queue for `A` is beyond its limit.
+    fn overfull() -> Inbox {
+        let mut inbox = Inbox::new(InboxLimits { messages: 4, ..InboxLimits::default() });
+        (0..5).for_each(|_| _ = inbox.push(message(A)));
+        assert!(inbox.is_full(A) && inbox.take_rejected().is_empty());
+        inbox
     }
 
     #[test]
-    fn a_route_that_keeps_a_queue_full_starves_nobody() {
-        let mut inbox = Inbox::new(InboxLimits { messages: 4, ..InboxLimits::default() });
-        for account in [A, A, A, A, A, B] {
-            inbox.push(message(account), Ingress::Shared);
-        }
-        assert!(inbox.push(message(A), Ingress::Local));
-        assert!(inbox.take_rejected().iter().map(|message| message.account).eq([A]));
-        let publisher = PublisherId { shard: ShardId(0), token: Token::new(1, 1) };
-        assert!(inbox.throttle(publisher, A));
+    fn a_publisher_that_keeps_a_queue_full_starves_nobody() {
+        let mut inbox = overfull();
+        assert!(inbox.throttle(PUBLISHER, LOCAL, START));
         for _ in 0..5 {
-            assert_eq!(inbox.take_released(), []);
-            inbox.pop(|account| account == B);
-            inbox.push(message(A), Ingress::Shared);
+            assert_eq!(inbox.take_released(START), []);
+            inbox.pop(|_| false);
+            inbox.push(message(A));
         }
-        assert_eq!(inbox.take_released(), [publisher]);
+        assert_eq!(inbox.take_released(START), [(PUBLISHER, LOCAL)]);
+    }
+
+    #[test]
+    fn a_route_is_paused_only_while_the_queue_is_at_its_limit() {
+        let (mut inbox, full) = (overfull(), Congestion { is_full: true, ..SHARED });
+        assert!(inbox.throttle(PUBLISHER, SHARED, START) && inbox.throttle(PUBLISHER, full, START));
+        (0..2).for_each(|_| _ = inbox.pop(|_| false));
+        assert_eq!(inbox.take_released(START), [(PUBLISHER, full)]);
+    }
+
+    #[test]
+    fn a_queue_that_stands_still_does_not_stop_a_route_or_an_exporter_for_good() {
+        let mut inbox = overfull();
+        assert!(
+            inbox.throttle(PUBLISHER, LOCAL, START) && inbox.throttle(PUBLISHER, SHARED, START)
+        );
+        let end = START + SHARED_PATIENCE;
+        assert_eq!(inbox.next_deadline(), Some(end));
+        assert_eq!(inbox.take_released(end), [(PUBLISHER, SHARED)]);
+        assert!(!inbox.throttle(PUBLISHER, SHARED, end) && inbox.next_deadline().is_none());
+        inbox.pop(|_| false);
+        assert_eq!(inbox.take_released(end), []);
+        assert!(inbox.throttle(PUBLISHER, SHARED, end), "it waits again once the queue moves");
     }
 }

@@ -491,13 +491,14 @@ impl Authorizer<'_> {
         let is_strict = self.cx.is_strict();
         let is_client = sender.policy.trust == Trust::Client;
         // `$MQTT.msgs.a.b` and `$MQTT.rmsgs.a.b` store a message for the subscribers of `a.b`, so
-        // the permissions for `a.b` apply too. By default that excludes a leaf node, which may keep
-        // the messages of its local topics in the streams of its hub.
+        // the permissions for `a.b` apply too. By default that excludes a leaf node with an allow
+        // entry for `$MQTT.`, which may keep the messages of its local topics in its hub's streams.
         let is_topic_denied = |topic: &[u8]| {
             if is_strict {
                 !permissions.may_publish(topic)
             } else {
-                is_client && permissions.denies_publish(topic)
+                permissions.denies_publish(topic)
+                    && (is_client || !permissions.rules().publish.allows_mqtt_by_name())
             }
         };
         if namespace::mqtt_topic(subject).is_some_and(is_topic_denied) {
@@ -527,7 +528,15 @@ impl Authorizer<'_> {
         if let Some((domain, local)) = namespace::split_domain(subject) {
             // nats-server removes its own domain from a client's subject before it checks it, but
             // checks a leaf node's as it was sent.
-            let checks_local = is_client || is_strict;
+            // A leaf node is often denied all of `$JS.API.>` or `$KV.>`, just so that it must name
+            // the domain. A narrower rule would have no effect unless it covered that form.
+            let is_blanket = |entry: &String| matches!(&**entry, "$JS.API.>" | "$KV.>" | "$OBJ.>");
+            let is_narrowly_denied = || {
+                let mut narrow =
+                    permissions.rules().publish.deny.iter().filter(|it| !is_blanket(it));
+                narrow.any(|entry| subject::matches(entry.as_bytes(), &local))
+            };
+            let checks_local = is_client || is_strict || is_narrowly_denied();
             let checks_prefixed = !is_client || is_strict;
             let own =
                 self.cx.options.jetstream.as_ref().map(|jetstream| jetstream.domain.as_bytes());

@@ -35,7 +35,7 @@ pub(super) mod no_responders;
 mod stages;
 
 use ringmesh_auth::account::crossing::Disclosure;
-use ringmesh_auth::permissions::namespace::may_have_prefix;
+use ringmesh_auth::permissions::namespace::{Namespace, may_have_prefix};
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::subject;
@@ -257,7 +257,15 @@ impl Pipeline<'_> {
         // it violates them. Any other denial drops the message without `-ERR`.
         let outcome = match (sender.policy.trust, denial) {
             (Trust::Client, _) => Ingested::Dropped,
-            (Trust::Leaf, Denial::Permission(_)) => Ingested::Fatal,
+            (Trust::Leaf, Denial::Permission(_)) => {
+                let session = self.conns.sessions.get(sender.slot);
+                let leaf = session.and_then(|session| session.state.leaf());
+                if leaf.is_some_and(|leaf| leaf.has_new_permissions) {
+                    self.conns.log(self.cx).violation(sender.slot, violation, b"");
+                    return Ingested::Dropped;
+                }
+                Ingested::Fatal
+            }
             (Trust::Leaf, Denial::Reserved(_) | Denial::Rule(..))
             | (Trust::Hub | Trust::Peer, _) => {
                 return Ingested::Dropped;
@@ -319,6 +327,12 @@ impl Pipeline<'_> {
     /// Delivers a message from a route or gateway.
     #[inline(never)]
     fn forward(&mut self, stages: &Stages, message: &Message<'_>) {
+        if message.account == AccountId::SYSTEM
+            && Namespace::of(message.account, message.subject) == Namespace::Replication
+            && let Some(publisher) = self.conns.sessions.publisher_mut(stages.sender.slot)
+        {
+            publisher.has_replicated = true;
+        }
         let outcome = self.fan_out(stages.token, false, message);
         let mut shards = outcome.delivery.shards;
         if let Origin::Route { groups, .. } = message.origin {
@@ -341,6 +355,8 @@ impl Pipeline<'_> {
         if sender.policy.has_backpressure {
             self.flow_control().pause_if_slow(sender.slot);
             self.flow_control().pause_if_expensive(sender.slot);
+        } else if !self.routing.router.load.congested.is_empty() {
+            self.flow_control().pause_if_slow(sender.slot);
         } else if !shards.is_empty() {
             self.flow_control().pause_if_mailbox_full(sender.slot);
         }

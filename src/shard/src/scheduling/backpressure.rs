@@ -2,15 +2,14 @@
 //! rule for users.
 //!
 //! The only way to slow a publisher is to pause its connection. That delays everything that the
-//! connection sends, to anyone. So a publisher is paused in only two cases:
+//! connection sends, to anyone. So a publisher is paused only if it keeps filling a queue, and:
 //!
-//! - It keeps filling a link to another server. Many clients depend on that link, so we cannot
-//!   close it instead.
-//! - It keeps filling a slow client's queue, and *all* its recent recipients lag. If P feeds only
-//!   the slow client S, P is slowed to the pace of S and nothing is lost. If P also feeds a client
-//!   that keeps up, P runs at full speed, and S is closed when it reaches `max_pending`.
-//!
-//! With `stall_for_slow_consumers`, the first case covers the queues of clients too.
+//! - The queue is a link to another server. Many clients depend on that link, so we cannot close it
+//!   instead.
+//! - The queue is a client's, and `stall_for_slow_consumers` is on, as it is by default.
+//! - *All* its recent recipients lag. If P feeds only the slow client S, P is slowed to the pace of
+//!   S and nothing is lost. Without `stall_for_slow_consumers`, P runs at full speed if it also
+//!   feeds a client that keeps up, and S is closed when it reaches `max_pending`.
 //!
 //! A publisher and its recipient may be on different shards. The recipient's shard sees the full
 //! queue, and puts a *hold*, a request to wait, on each publisher that adds to the queue too fast.
@@ -25,9 +24,9 @@
 //!
 //! A route or gateway carries many publishers, so it is never paused for a recipient. We pass its
 //! holds on in a [control line](ringmesh_proto::route::Backlog), and the server at the other end
-//! pauses the actual publishers. A leaf node is likewise only told about slow clients, but its
-//! connection is paused for a link that is at its limit. JetStream's inbox holds publishers in the
-//! same way; see `jetstream::inbox`.
+//! pauses the actual publishers. A leaf node is told when all its recipients lag, and is paused for
+//! a queue that is at its limit. JetStream's inbox holds publishers in the same way; see
+//! `jetstream::inbox`. Only a full inbox can pause a route or gateway.
 //!
 //! Two more [reasons](PauseReason) for a pause are handled here. In both, the publisher waits for
 //! this server rather than for a peer:
@@ -36,8 +35,8 @@
 //! - The publisher has subscribed or unsubscribed while a mailbox has a backlog. Each such change
 //!   is posted to the other shards, so a flood of SUBs would grow that backlog without limit.
 //!
-//! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for a
-//! client, unless `stall_for_slow_consumers` is set.
+//! Invariant: without `stall_for_slow_consumers`, a publisher that has recently fed a recipient
+//! that keeps up does not wait for a client.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -189,10 +188,15 @@ impl Backpressure {
 
     /// Whether a hold pauses a connection of this shard.
     pub(super) fn must_wait(&mut self, token: Token, queues: &Queues<'_>) -> bool {
-        // Pausing a route or gateway for one account would stall the others.
         let session = queues.sessions.get(ConnSlot::of(token));
         let Some(session) = session.filter(|session| !session.kind.profile().is_multiplexed) else {
-            return false;
+            // Pausing a route or gateway for one account stalls the others, so it is the last step
+            // before a stream loses messages. It would deadlock if that stream needs the
+            // connection's Raft traffic in order to commit.
+            let is_full = |cause| matches!(cause, HoldCause::JetStream(queue) if queue.is_full);
+            let publisher = || queues.sessions.publisher(ConnSlot::of(token));
+            return self.holds.of(token).any(is_full)
+                && publisher().is_some_and(|publisher| !publisher.has_replicated);
         };
         self.holds.of(token).any(|cause| {
             let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });

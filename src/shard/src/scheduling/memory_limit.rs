@@ -1,9 +1,9 @@
 //! Enforces `max_pending_total`, the limit on the output that all connections together have queued.
 //!
-//! Publishers are already slowed when half of the limit is used. A resumable session *retains* its
-//! sent output until the peer acknowledges it. A peer that reads but never acknowledges could keep
-//! the server above half of the limit, and so slow other accounts. So above half of the limit, such
-//! a link forgets what it has retained.
+//! Publishers are slowed, and then stopped, well before the limit. A resumable session *retains*
+//! its sent output until the peer acknowledges it. A peer that reads but never acknowledges could
+//! keep the server above half of the limit, and so slow other accounts. So above half of the limit,
+//! such a link forgets what it has retained.
 //!
 //! Above the limit, the connections with the largest backlogs *pay*: they give up their memory.
 //! With a limit of 1 GiB and 1.1 GiB in use, clients with backlogs of 60 and 50 MiB are closed, and

@@ -5,8 +5,9 @@
 //! waits. The rate depends on the queue's `Pressure`:
 //!
 //! - *Slowed*, for a *full* queue, which has reached its `pause` mark: 32 KiB or one message per
-//!   5 ms, whichever is more.
+//!   5 ms, whichever is more. A client's queue takes a message every 2 ms.
 //! - A *trickle*, for a queue *at its limit*, the higher `max` mark: 64 KiB per second by default.
+//! - Nothing, when the server is about to run out of memory. Enough trickles make a flood.
 //!
 //! Each rate is a leaky bucket, stored as the time at which the bucket will be empty. Whatever the
 //! publisher adds moves that time forward; the distance from now is its *debt*. The publisher waits
@@ -21,8 +22,10 @@ use ringmesh_routing::router::Addition;
 
 /// A full queue takes [`SLOWED_BYTES`] in this time, or one message if that is larger. That is the
 /// rate to which nats-server's stalls reduce a publisher.
-const SLOWED_PERIOD: Duration = Duration::from_millis(5);
+pub(super) const SLOWED_PERIOD: Duration = Duration::from_millis(5);
 const SLOWED_BYTES: usize = 32 << 10;
+/// How long nats-server stalls a publisher for each message to a client whose queue is full.
+pub(super) const CLIENT_STALL: Duration = Duration::from_millis(2);
 /// The debt that a slowed publisher may have without waiting. It is longer than a
 /// [`TICK`](super::TICK), so that a publisher which is resumed a tick late can catch up.
 const SLOWED_BURST: Duration = Duration::from_millis(20);
@@ -45,6 +48,8 @@ pub(super) enum Pressure {
     Full,
     /// Publishers get only a trickle.
     AtLimit,
+    /// Publishers wait after each message.
+    Exhausted,
 }
 
 /// What one publisher owes to one queue.
@@ -55,11 +60,13 @@ pub(super) struct Pacing {
 }
 
 impl Pacing {
-    /// Charges what the publisher has added to a queue under this pressure.
+    /// Charges what the publisher has added to a queue under this pressure. At the slowed rate, a
+    /// message costs at most `per_message`.
     pub(super) fn charge(
         &mut self,
         added: &Addition,
         pressure: Pressure,
+        per_message: Duration,
         marks: &PendingWatermarks,
         now: Time,
     ) {
@@ -70,11 +77,11 @@ impl Pacing {
         if pressure > Pressure::Low {
             // The publisher pays by bytes or by messages, whichever is cheaper. One message of 1
             // MiB thus costs 5 ms, not 160 ms.
-            let per_message = SLOWED_PERIOD * saturating_u32(added.messages);
-            let cost = cost(SLOWED_PERIOD, SLOWED_BYTES).min(per_message);
+            let by_messages = per_message * saturating_u32(added.messages);
+            let cost = cost(SLOWED_PERIOD, SLOWED_BYTES).min(by_messages);
             self.slowed_until = self.slowed_until.max(now) + cost;
         }
-        if pressure == Pressure::AtLimit {
+        if pressure >= Pressure::AtLimit {
             let cost = cost(TRICKLE_BURST, marks.high_water / TRICKLE_DIVISOR);
             self.trickles_until = self.trickles_until.max(now) + cost;
         }
@@ -91,7 +98,8 @@ impl Pacing {
             *until > now + burst
         };
         let is_slowed = owes(&mut self.slowed_until, SLOWED_BURST, pressure > Pressure::Low);
-        owes(&mut self.trickles_until, TRICKLE_BURST, pressure == Pressure::AtLimit) || is_slowed
+        let trickles = owes(&mut self.trickles_until, TRICKLE_BURST, pressure >= Pressure::AtLimit);
+        is_slowed || trickles || pressure == Pressure::Exhausted
     }
 }
 
@@ -119,6 +127,7 @@ mod tests {
             (Pressure::Full, 4 << 10, 1, 10_000),
             (Pressure::AtLimit, 16 << 10, 1, 40 + 4),
             (Pressure::AtLimit, 1 << 10, 20, 500),
+            (Pressure::Exhausted, 1, 20, 0),
         ] {
             let (slot, account) = (ConnSlot::at(0), AccountId::GLOBAL);
             let added = Addition { slot, account, messages: 1, bytes, is_imported: false };
@@ -127,7 +136,7 @@ mod tests {
             for millis in (0..10_000).step_by(interval_millis) {
                 let now = Time::ZERO + Duration::from_millis(millis);
                 if !pacing.must_wait(pressure, now) {
-                    pacing.charge(&added, pressure, marks, now);
+                    pacing.charge(&added, pressure, SLOWED_PERIOD, marks, now);
                     passed += 1;
                 }
             }

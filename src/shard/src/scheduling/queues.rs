@@ -3,12 +3,12 @@
 //!
 //! Backpressure asks how urgently a queue needs a publisher to slow down: the queue's `Pressure`.
 //! The answer depends on why the publisher would wait. A connection to another server slows all
-//! publishers that fill its queue (`of_link`). And a publisher whose recipients all lag waits for
-//! the slowest of them (`of_slowest`). With `stall_for_slow_consumers`, a client too slows all
-//! publishers that fill its queue (`of_client`).
+//! publishers that fill its queue (`of_link`), and so does a client, unless
+//! `stall_for_slow_consumers` is off (`of_client`). And a publisher whose recipients all lag waits
+//! for the slowest of them (`of_slowest`).
 //!
 //! The levels are `Low` (nobody waits), `Draining` (only publishers that are already slowed),
-//! `Full` (publishers are slowed) and `AtLimit` (publishers get only a trickle).
+//! `Full` (publishers are slowed), `AtLimit` (they get only a trickle) and `Exhausted` (they stop).
 //!
 //! Each compares the queue with three *marks*, in ascending order: above `high_water` the recipient
 //! is behind, from `pause` the queue is full, and `max` is its limit.
@@ -97,7 +97,7 @@ impl<'a> Queues<'a> {
             HoldCause::Link(..) => Pressure::Low,
             HoldCause::Slowest => self.of_slowest(link, account, source),
             // JetStream's own queue decides when the publishers that wait for it may go on.
-            HoldCause::JetStream => Pressure::Low,
+            HoldCause::JetStream(_) => Pressure::Low,
         }
     }
 
@@ -105,18 +105,32 @@ impl<'a> Queues<'a> {
     fn of_link(&self, link: &Link, account: AccountId, source: Source) -> Pressure {
         let marks = self.options.marks_of(link);
         let own = link.pending_of(account);
-        // When JetStream waits, all the streams of the account wait. So it waits only at 125 % of
-        // the size at which connections are stopped, and the messages of connections alone cannot
-        // make it wait.
-        let discounted = |bytes| if source == Source::Internal { bytes / 5 * 4 } else { bytes };
-        let is_at_limit = self.has_no_room(link, discounted);
+        let pending = link.pending_bytes();
+        let used = self.memory_used().max(pending);
+        let sixteenths = |count: usize| self.options.max_pending_total / 16 * count;
+        let is_at_limit = match source {
+            // The other server's queue for us is still to come, and needs room.
+            Source::Server => pending >= marks.max || used > sixteenths(8),
+            Source::Client => {
+                pending >= self.options.routes.outbound.max_pending || used > sixteenths(12)
+            }
+            // When JetStream waits, all the streams of the account wait. So it waits only at 125 %
+            // of the sizes for clients, whose messages alone then cannot make it wait.
+            Source::Internal => {
+                pending / 5 * 4 >= self.options.routes.outbound.max_pending || used > sixteenths(15)
+            }
+        };
         // The peer can ask us to pause an account's publishers, because it passes their messages on
         // to a connection that is at its limit. JetStream ignores that too, since the messages of
         // connections alone can cause it.
         let is_held = source != Source::Internal && link.lag.held_accounts.contains(&account);
         // `own` is this account's part of the queue. An account with little in the queue is not
         // stopped because other accounts have filled it.
-        if is_held || (is_at_limit && own > marks.high_water) {
+        let has_backlog = own > marks.high_water;
+        if has_backlog && used > sixteenths(14) && source != Source::Internal {
+            // At `max_pending_total` the link would shed.
+            Pressure::Exhausted
+        } else if is_held || (is_at_limit && has_backlog) {
             Pressure::AtLimit
         } else if own >= marks.pause && source == Source::Client {
             Pressure::Full
@@ -128,10 +142,12 @@ impl<'a> Queues<'a> {
         }
     }
 
-    /// The pressure of a client on all that feed it, with `stall_for_slow_consumers`.
+    /// The pressure of a client on all that feed it.
     ///
-    /// The rule is the same as for a link. But a client is closed at its limit, so its publishers
-    /// must stop early enough to leave room for the messages that are already on their way.
+    /// As on nats-server, a full queue slows the clients that feed it, and the client is closed if
+    /// it overflows all the same. That is all for a client that has stopped reading, or crawls. A
+    /// client that reads is spared: its publishers stop early enough to leave room for the messages
+    /// that are already on their way.
     fn of_client(&self, link: &Link, source: Source) -> Pressure {
         let marks = self.options.marks_of(link);
         let pending = link.queue.pending_bytes();
@@ -142,35 +158,22 @@ impl<'a> Queues<'a> {
             // Publishers are slowed from `pause` on, so little is on its way: 56 MiB by default.
             marks.pause.midpoint(marks.max)
         };
-        let lacks_memory = is_near(self.memory_used(), self.options.max_pending_total);
-        if pending >= limit || (lacks_memory && pending > marks.high_water) {
+        let lacks_memory = || is_near(self.memory_used(), self.options.max_pending_total);
+        if link.lag.is_reading(self.now)
+            && (pending >= limit || (pending > marks.high_water && lacks_memory()))
+        {
             Pressure::AtLimit
-        } else if pending >= marks.pause {
+        } else if pending >= marks.pause && source == Source::Client {
             Pressure::Full
         } else {
             Pressure::Low
         }
     }
 
-    /// Whether a link to a server stops the connections that feed it.
-    pub(super) fn is_at_limit(&self, token: Token) -> bool {
-        self.open_link(token).is_some_and(|link| {
-            link.pending_bytes() > self.options.marks_of(link).high_water
-                && self.has_no_room(link, std::convert::identity)
-        })
-    }
-
-    /// Whether a link has reached its own limit, or the server is near its limit on all queued
-    /// output. `discounted` is applied to both byte counts first.
-    fn has_no_room(&self, link: &Link, discounted: impl Fn(usize) -> usize) -> bool {
-        discounted(link.pending_bytes()) >= self.options.marks_of(link).max
-            || is_near(discounted(self.memory_used()), self.options.max_pending_total)
-    }
-
     /// The pressure of a lagging recipient on a publisher whose other recipients also lag.
     fn of_slowest(&self, link: &Link, account: AccountId, source: Source) -> Pressure {
-        // Nobody waits for a client that has stopped reading. It overflows and is closed, which
-        // harms only that client.
+        // Nobody is held to the pace of a client that has stopped reading. It overflows and is
+        // closed, which harms only that client.
         if link.has_stopped(self.now) {
             return Pressure::Low;
         }

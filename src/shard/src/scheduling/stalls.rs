@@ -22,7 +22,7 @@ use ringmesh_routing::mailbox::HoldCause;
 use ringmesh_routing::router::Addition;
 
 use super::PublisherId;
-use super::pacing::{Pacing, Pressure};
+use super::pacing::{CLIENT_STALL, Pacing, Pressure, SLOWED_PERIOD};
 use super::queues::{Queues, Source};
 use crate::pipeline::NO_PUBLISHER;
 
@@ -53,7 +53,7 @@ struct Stall {
 
 impl Stall {
     /// How urgently the queue needs this publisher to slow down. In rising order: `Low`, `Draining`
-    /// (only publishers with a stall stay slowed), `Full`, and `AtLimit` (only a trickle may pass).
+    /// (only publishers with a stall stay slowed), `Full`, `AtLimit` (a trickle) and `Exhausted`.
     fn pressure(&self, cause: HoldCause, queues: &Queues<'_>) -> Pressure {
         let is_beyond_max_pending = || {
             queues.open_link(self.queue).is_some_and(|link| {
@@ -128,7 +128,9 @@ impl Stalls {
             stall.expires_at = queues.now + FORGET_AFTER;
         }
         let marks = ringmesh_conn::watermarks::marks(&queues.options.outbound);
-        stall.pacing.charge(added, pressure, &marks, queues.now);
+        let is_client = queues.links.at(slot).is_some_and(|link| !link.leads_to_server());
+        let per_message = if is_client { CLIENT_STALL } else { SLOWED_PERIOD };
+        stall.pacing.charge(added, pressure, per_message, &marks, queues.now);
         let change = stall.revise(pressure, queues.now);
         self.changes.extend(change.map(|is_held| (publisher, cause, is_held)));
     }
@@ -163,16 +165,15 @@ impl Holds {
         self.0.get(&publisher).into_iter().flatten().map(|(_, cause)| *cause)
     }
 
-    /// Whether a publisher must wait because `account` has too much queued on a link to another
-    /// server.
+    /// Whether a route or gateway must send less of an account's messages.
     pub(crate) fn has_account(&self, publisher: Token, account: AccountId) -> bool {
-        self.of(publisher).any(|cause| matches!(cause, HoldCause::Link(_, of) if of == account))
+        self.of(publisher).any(|cause| cause.account() == Some(account))
     }
 
     /// Whether an account's JetStream must wait, because its output has overfilled a link.
     /// JetStream has no connection, so its holds are kept under the token `NO_PUBLISHER`.
     pub(crate) fn blocks_jetstream(&self, account: AccountId) -> bool {
-        self.has_account(NO_PUBLISHER, account)
+        self.of(NO_PUBLISHER).any(|cause| matches!(cause, HoldCause::Link(_, of) if of == account))
     }
 
     /// Whether the JetStream of any account must wait.

@@ -195,7 +195,7 @@ fn outbound_reacts_to_each_response_of_a_hub() {
         (&[first, "LS+ a\r\n"], Some(ProtocolViolation), None),
         (&[first, invalid], Some(ProtocolViolation), None),
         (&[first, bound, CONNECT], Some(ProtocolViolation), None),
-        (&[first, bound, restricted], Some(PermissionsChanged), None),
+        (&[first, bound, restricted], None, None),
         (&[first, "-ERR 'Authorization Violation'\r\n"], None, None),
         (&[first, too_old], None, Some(5)),
         (&[first, "-ERR 'remote leafnode has same cluster name'\r\n"], None, Some(30)),

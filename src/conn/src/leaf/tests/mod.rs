@@ -257,6 +257,7 @@ impl Endpoint {
             Action::Extend(Extended::Api { .. }) => "share_api".into(),
             Action::StartTls(_) => "tls".into(),
             Action::RequestUpgrade(..) => "upgrade".into(),
+            Action::SetPermissions(_) => "permissions".into(),
             Action::SealOutput => "seal".into(),
             Action::Pong => "PONG".into(),
             Action::Advertise => "advertise".into(),

@@ -268,7 +268,8 @@ fn check_redirected(is_ringmesh: bool, expected: &str) {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
     link.kind = LinkKind::Route(RouteLink { is_ringmesh, ..RouteLink::default() });
     let route = shard.links.insert(link);
-    for queue in [None, Some(GROUP)] {
+    // A nats-server with a plain subscriber would not get the message at all.
+    for queue in is_ringmesh.then_some(None).into_iter().chain([Some(GROUP)]) {
         let key = InterestKey {
             account: AccountId::GLOBAL,
             subject: valid::filter(SUBJECT),
@@ -297,7 +298,7 @@ fn redirect_is_marked_queues_only_if_the_peer_supports_it() {
 }
 
 #[test]
-fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
+fn redirect_avoids_servers_that_repeat_it_and_prefers_this_cluster() {
     let mut shard = Shard::new(7);
     let gateway = LinkKind::OutboundGateway {
         sharing: crate::router::Sharing::Nothing,
@@ -305,8 +306,9 @@ fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
         is_ringmesh: true,
     };
     let nats_server = || LinkKind::Route(RouteLink::default());
-    // From the last choice to the first: each server replaces the one before.
+    // The first is no choice at all. Then each server replaces the one before.
     for (kind, has_plain) in [(nats_server(), true), (gateway, true), (nats_server(), false)] {
+        let repeats = has_plain && !kind.is_ringmesh();
         let owner = if kind.is_outbound_gateway() { Owner::Gateway } else { Owner::Route };
         let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
         link.kind = kind;
@@ -319,7 +321,7 @@ fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
         for _ in 0..20 {
             let message = message(Origin::Internal);
             let target = shard.router.redirect(&mut shard.links, &message, valid::name(GROUP));
-            assert_eq!(target, Some(RemoteTarget::Link(slot)));
+            assert_eq!(target, (!repeats).then_some(RemoteTarget::Link(slot)));
         }
     }
 }

@@ -125,17 +125,20 @@ impl Pipeline<'_> {
                         continue;
                     }
                 };
-            self.enqueue_imported(Delivered {
-                subscription: stream.subscription,
-                account: stream.account,
-                subject: stream.subject.as_bytes().into(),
-                reply: None,
-                header_len,
-                body,
-                requester: None,
-                principal: message.principal,
-                traced: None,
-            });
+            self.enqueue_imported(
+                message,
+                Delivered {
+                    subscription: stream.subscription,
+                    account: stream.account,
+                    subject: stream.subject.as_bytes().into(),
+                    reply: None,
+                    header_len,
+                    body,
+                    requester: None,
+                    principal: message.principal,
+                    traced: None,
+                },
+            );
         }
     }
 }

@@ -106,6 +106,15 @@ impl LeafDriver<'_> {
                 self.login().open_session(slot, *identity);
                 self.conns.schedule_first_ping(self.cx, token, interval);
             }
+            Action::SetPermissions(permissions) => {
+                session.state.init_leaf().has_new_permissions = true;
+                let (account, replaced) = (session.account, session.permissions.clone());
+                self.login().set_permissions(slot, account, permissions);
+                // Cached recipient lists reflect the old permissions.
+                self.routing.router.invalidate(account);
+                self.peers.leafs.advertiser.restart_sync(token, replaced);
+                self.log(slot, Severity::Info, "Leafnode permissions changed");
+            }
             // Close a connection that this connection replaces, on whichever shard it is.
             Action::Evict(ConnId { shard, token }) => {
                 if shard != self.cx.mail.shard {

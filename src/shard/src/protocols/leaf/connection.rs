@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use ringmesh_auth::Identity;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ConnId, ConnSlot};
 use ringmesh_base::jetstream::ExtensionStatus;
@@ -135,6 +136,17 @@ impl LeafDriver<'_> {
                 }
                 Ok(())
             });
+        }
+    }
+
+    /// Applies an identity with new permissions to an inbound leaf node.
+    pub(crate) fn change_permissions(&mut self, slot: ConnSlot, identity: Identity) {
+        let permissions = identity.permissions.clone();
+        self.run_or_close(slot, |_, session, view, out| {
+            leaf::change_permissions(permissions, session, view, out)
+        });
+        if self.conns.links.is_open(slot) {
+            self.login().open_session(slot, identity);
         }
     }
 

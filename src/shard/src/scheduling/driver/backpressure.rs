@@ -8,13 +8,13 @@
 //!    S. It tells shard 0 that none of P's recipients there keeps up, and once P is too fast, sends
 //!    a hold.
 //! 2. Shard 0 stores the hold (`on_hold`). After one of P's next messages, `assess_recipients`
-//!    pauses P, unless P also has a recipient that keeps up.
+//!    pauses P.
 //! 3. When P has waited long enough or S has caught up, shard 1 ends the hold (`revise_holds`), and
 //!    shard 0 resumes P (`resume_paused`).
 //!
 //! The router's `load` collects what the current publisher's messages have done to the queues on
-//! this shard. A hold has one of three causes: the publisher's slowest recipient, a full link to
-//! another server, or the queue in which an account's messages wait for JetStream.
+//! this shard. A hold has one of three causes: the publisher's slowest recipient, the full queue
+//! of a client or a link, or the queue in which an account's messages wait for JetStream.
 //!
 //! The token `NO_PUBLISHER` stands for this server's own messages, which are mostly JetStream's.
 
@@ -44,15 +44,16 @@ impl FlowControl<'_> {
 
     #[inline(never)]
     fn check_recipients(&mut self, slot: ConnSlot) {
-        // The account whose JetStream queue this publisher has filled beyond its high-water mark.
-        // `throttle` puts a hold on the publisher, which must then be assessed at once. Otherwise
-        // we assess only every so many bytes, because that costs as much as a small delivery.
-        let congested = self.routing.router.load.congested.take();
-        if let Some(account) = congested {
-            self.throttle(self.publisher_id(slot), account);
+        // A publisher that has congested a JetStream queue gets a hold, and must then be assessed
+        // at once. Otherwise we assess only every so many bytes, because that costs as much as a
+        // small delivery.
+        let is_congested = !self.routing.router.load.congested.is_empty();
+        if is_congested {
+            self.throttle_for_congested(self.publisher_id(slot));
         }
-        if let Some(client) = self.conns.sessions.get(slot)
-            && (self.flow.backpressure.is_assessment_due(&client.publisher) || congested.is_some())
+        let session = self.conns.sessions.get(slot);
+        if session.is_some_and(|client| self.flow.backpressure.is_assessment_due(&client.publisher))
+            || is_congested
         {
             self.assess_recipients(slot);
         }
@@ -69,6 +70,13 @@ impl FlowControl<'_> {
             || !self.flow.backpressure.reached_shards().is_empty()
         {
             self.assess_recipients(slot);
+        }
+    }
+
+    /// Makes a publisher wait for the JetStream queues that its latest messages have congested.
+    fn throttle_for_congested(&mut self, publisher: PublisherId) {
+        while let Some(congestion) = self.routing.router.load.congested.pop() {
+            self.throttle(publisher, congestion);
         }
     }
 
@@ -129,7 +137,7 @@ impl FlowControl<'_> {
     pub(crate) fn send_hold(&mut self, publisher: PublisherId, cause: HoldCause, is_held: bool) {
         let PublisherId { shard, token } = publisher;
         let message = || ShardMessage::Hold { publisher: token, cause, is_held };
-        if token == NO_PUBLISHER && cause != HoldCause::JetStream {
+        if token == NO_PUBLISHER && !matches!(cause, HoldCause::JetStream(_)) {
             // This server's own messages have filled a queue. JetStream sends such messages from
             // every shard, so all shards must learn of the hold.
             self.cx.mail.post_all(self.cx.mail.others(), message);
@@ -144,7 +152,7 @@ impl FlowControl<'_> {
     /// Handles the start or end of a hold that shard `from` has put on a publisher of this shard. A
     /// client is paused only after its next message.
     ///
-    /// A route or gateway carries many accounts, so a full link must not pause all its traffic. We
+    /// A route or gateway carries many accounts, so a full queue must not pause all its traffic. We
     /// name the account to the server at its other end, which makes that account's publishers wait.
     pub(crate) fn on_hold(&mut self, from: ShardId, token: Token, cause: HoldCause, is_held: bool) {
         self.flow.backpressure.holds.set(token, (from, cause), is_held);
@@ -152,12 +160,12 @@ impl FlowControl<'_> {
             self.flow.backpressure.note_progress();
         }
         let slot = ConnSlot::of(token);
-        let HoldCause::Link(_, account) = cause else { return self.report_to_peer(token) };
+        let Some(account) = cause.account() else { return self.report_to_peer(token) };
         let is_gateway =
             self.conns.sessions.get(slot).is_some_and(|session| session.kind.is_gateway());
         if self.conns.links.is_live(token) && (is_gateway || self.conns.sessions.is_route(slot)) {
-            // One hold has ended or begun, but another full link may hold the same account. Report
-            // the combined state.
+            // One hold has ended or begun, but another full queue may hold the same account.
+            // Report the combined state.
             let is_held = self.flow.backpressure.holds.has_account(token, account);
             let account = self.cx.options.accounts.wire_name(account).as_bytes();
             self.conns.send(slot, |out| encode_backlog(out, Backlog::Hold { account, is_held }));
@@ -229,9 +237,7 @@ impl FlowControl<'_> {
     pub(crate) fn report_load(&mut self, from: Option<(MessageSource, bool)>) {
         if let Some((source, is_relayed)) = from {
             let publisher = PublisherId { shard: source.home, token: source.publisher };
-            if let Some(account) = self.routing.router.load.congested {
-                self.throttle(publisher, account);
-            }
+            self.throttle_for_congested(publisher);
             let (load, backpressure) = (&self.routing.router.load, &mut self.flow.backpressure);
             if publisher.token == NO_PUBLISHER {
                 self.charge_jetstream();

@@ -15,7 +15,6 @@ use crate::SampleSocket;
 use crate::drivers::Watchdog;
 use crate::owners::{Connections, Context};
 use crate::scheduling::keep_alive::{self, KeepAlive, Liveness};
-use crate::scheduling::queues::Queues;
 use crate::scheduling::timers::MissedDeadline;
 
 impl Watchdog<'_> {
@@ -96,10 +95,8 @@ impl Watchdog<'_> {
         );
         self.conns.log(self.cx).notice(slot, &text);
         // A silent peer may only be paused. nats-server gives it a second deadline, because the
-        // first blocked write has usually moved some bytes. We do too, unless the link is at its
-        // limit: it then stops its publishers, which also starves their healthy subscribers.
-        let may_wait =
-            retries || (is_first && !Queues::new(self.cx, self.conns).is_at_limit(token));
+        // first blocked write has usually moved some bytes. So do we.
+        let may_wait = retries || is_first;
         if is_last || (!may_wait && self.conns.is_silent(slot, now, deadline)) {
             self.closer().close_slow(slot, CloseReason::SlowConsumerWriteDeadline);
         } else {
