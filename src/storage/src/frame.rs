@@ -133,11 +133,6 @@ impl Codec {
         if fingerprint == 0 { &Self(None) } else { self }
     }
 
-    /// The bytes that a new frame adds to its payload.
-    pub(crate) const fn overhead(&self) -> usize {
-        FRAME_HEADER + if self.0.is_some() { TRAILER } else { 0 }
-    }
-
     pub(crate) fn sealer(&self) -> Sealer {
         Sealer(self.0.as_ref().map(|keys| {
             let mut salt = Salt::default();

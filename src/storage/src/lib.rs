@@ -48,7 +48,7 @@
 //! | `store` | a shard's partitions; schedules checkpoints, and tracks disk space and erasures |
 //! | `wal` | the shared log: group commit, file recycling and replay |
 //! | `segments` | messages by sequence on disk; caches, compaction, salvage and scrubbing |
-//! | `subjects` | the subject index, in memory or over one redb database per shard |
+//! | `subjects` | the subject index, in memory or over one database per shard |
 //! | `checkpoint` | the protocol between the store and its partitions |
 //! | `manifest` | the last checkpoint of each partition, in two copies |
 //! | `cow_map` | the copy-on-write map that a table shares with its checkpoints and snapshots |

@@ -72,7 +72,7 @@ fn data(disk: &SimDisk, path: &Path) -> Vec<u8> {
     bytes.chunks_exact(SECTOR).flat_map(|sector| &sector[..SECTOR_DATA]).copied().collect()
 }
 
-/// The frames of a manifest, a WAL file or a segment. The pages of the subject index are redb's.
+/// The frames of a manifest, a WAL file or a segment.
 fn frames(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let (mut at, alignment) = match name.rsplit_once('.') {

@@ -382,7 +382,7 @@ impl Checkpointer {
             && *shard == self.shard
             && !needs_rewrite
             // The subject index can have work although no partition has changed, such as dropping
-            // the rows of a removed partition.
+            // the sections of a removed partition.
             && !self.subjects.has_garbage()
         {
             return Phase::Finishing(Box::new(publication));
@@ -521,15 +521,7 @@ impl Publication {
 impl Transaction {
     /// Writes the subject index, and then the manifest.
     fn run(mut self, fs: &Fs, subjects: Writer, manifest: &mut Manifest) -> Result<Outcome> {
-        let subjects = match subjects.run(fs) {
-            Err(error) if error.is_disk_full() => {
-                // The manifest's obsolete bytes may be the only space that the next attempt can
-                // get.
-                manifest.compact(fs, false)?;
-                return Err(error);
-            }
-            result => result?,
-        };
+        let subjects = subjects.run(fs)?;
         self.shard.subjects_root = subjects.root().to_vec();
         manifest.commit(fs, self.shard, self.updates, &self.images, self.tables)?;
         let is_compacted = manifest.compact(fs, self.needs_rewrite)?;

@@ -156,7 +156,10 @@ impl Durable {
         self.handle_errors();
         self.subjects.poll();
         if self.failure.is_none() {
+            self.space.set_index_bytes(self.subjects.margin_bytes());
             self.space.poll(self.writes());
+            let (free_bytes, kept_bytes) = self.space.for_index();
+            self.subjects.set_free_space(free_bytes, kept_bytes);
             self.wal.limit_file_size(self.wal_file_bytes_limit());
             // A direct write puts messages straight into a segment, and later log entries wait for
             // it. If it were stuck on a full disk, it would hold up the removals that free space.
@@ -176,7 +179,9 @@ impl Durable {
             self.watchdog.poll(&self.io, &self.wal, may_probe);
             let pending_since = self.wal.stats().pending_since;
             let is_late = pending_since.is_some_and(|at| at + SLOW_WRITE <= self.io.now());
-            self.segments.set_disk_slow(is_late || self.watchdog.is_stalled());
+            let is_slow = is_late || self.watchdog.is_stalled();
+            self.segments.set_disk_slow(is_slow);
+            self.subjects.set_disk_slow(is_slow);
             self.maintain();
             self.advance_rotation();
             self.segments.end_turn();
@@ -185,9 +190,9 @@ impl Durable {
     }
 
     /// Lifts the bound on background I/O while a checkpoint runs, and the shard is halfway from
-    /// starting a checkpoint to pausing its writers. Within the bound, 20,000 scattered pages of
-    /// the subject index take 12 s on a disk that responds in 10 ms. A pause for the rest of that
-    /// time would hurt publishers more than a full queue at the disk does.
+    /// starting a checkpoint to pausing its writers. Within the bound, 100 MB take 2 s on a disk
+    /// that responds in 10 ms. A pause for the rest of that time
+    /// would hurt publishers more than a full queue at the disk does.
     fn hurry_late_checkpoint(&mut self) {
         let is_late = self.failure.is_none()
             && self.checkpointer.is_running()

@@ -7,7 +7,8 @@
 //! - when a change is a minute old, or 15 s if small blocks have filled a few files by then;
 //! - when a burst of 8 MiB has ended, or nothing has been written for a minute, so that the WAL can
 //!   shrink and its memory be freed;
-//! - in a pause, if the checkpoint frees 8 MiB of segments, as after a purge;
+//! - in a pause, if the checkpoint frees 8 MiB of segments, as after a purge, or if the subject
+//!   index has a merge to continue or a run to save;
 //! - on request, for example for a snapshot, an erasure or a shutdown;
 //! - on a full disk, after 256 KiB of WAL growth, or at once if the checkpoint can free space;
 //! - in a pause on a full disk, if the last checkpoint left 256 KiB of entries uncovered, and the
@@ -285,6 +286,7 @@ impl Durable {
         let is_urgent = self.wal.is_checkpoint_requested()
             || self.is_loaded()
             || (!self.is_busy() && self.segments.obsolete_bytes() > self.burst_bytes_min())
+            || (!self.is_busy() && !schedule.is_closing && self.subjects.can_catch_up())
             || (schedule.changed_at.is_some() && self.is_full() && self.can_free_space());
         let due = if is_urgent {
             Time::ZERO
@@ -425,7 +427,10 @@ impl Durable {
         if !self.schedule.is_closing {
             self.repeat_requests(&logs);
         }
-        let is_stuck = self.schedule.is_incomplete || self.is_full() || self.is_backlogged();
+        let is_stuck = self.schedule.is_incomplete
+            || self.is_full()
+            || self.is_backlogged()
+            || self.subjects.has_unsaved();
         // The last checkpoint of a shutdown does not pause.
         let is_final_due = self.schedule.is_closing && self.wal.is_checkpoint_requested();
         if is_stuck && !is_final_due {

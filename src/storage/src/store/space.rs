@@ -9,10 +9,12 @@
 //! Only a rewrite of the manifest returns that space, so the margin follows the *state*, which is
 //! what a rewrite writes. With one shard and 10 MiB of state, the margin is 21 MiB:
 //!
-//! - 1 MiB for each shard's WAL and index;
+//! - 1 MiB for each shard's WAL;
 //! - the state's size for a rewrite;
 //! - half of the state's size for the appends between two rewrites;
 //! - another half by which the state may grow. Once that is gone, the disk is *tight*.
+//!
+//! On top of that comes about the size of the subject indexes, whose removals take space too.
 //!
 //! Asking the file system is a blocking call, so a worker thread *probes* the free space now and
 //! then. Between probes, the store subtracts what all shards have appended.
@@ -42,6 +44,8 @@ const AWAIT_ROOM_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct SharedSpace {
     /// The bytes of state in the manifests.
     state_bytes: AtomicU64,
+    /// The bytes that the subject indexes need in the margin.
+    index_bytes: AtomicU64,
     /// The sum of [`Writes::appended`].
     appended: AtomicU64,
     /// The sum of [`Writes::unflushed`].
@@ -60,9 +64,12 @@ pub(super) struct Space {
     shared: Arc<SharedSpace>,
     /// This store's parts of the sums in `shared`.
     own_state_bytes: u64,
+    own_index_bytes: u64,
     own_writes: Writes,
     /// The shared state at the last probe. The margin must change only together with `is_full`.
     state_bytes: u64,
+    /// The same for the subject indexes.
+    index_bytes: u64,
     /// The free bytes at the last probe.
     measured: u64,
     /// `measured`, without the space that belongs to the reserve.
@@ -139,6 +146,8 @@ impl Space {
             checkpoint_bytes_max: options.checkpoint_bytes,
             shared: directory.space.clone(),
             own_state_bytes: 0,
+            own_index_bytes: 0,
+            index_bytes: 0,
             own_writes: Writes::default(),
             state_bytes: 0,
             measured: free,
@@ -161,6 +170,17 @@ impl Space {
     /// Records the size of this store's state. The margin follows at the next probe.
     pub(super) fn set_state_bytes(&mut self, bytes: u64) {
         update_sum(&self.shared.state_bytes, &mut self.own_state_bytes, bytes);
+    }
+
+    /// Records what this store's subject index needs. The margin follows at the next probe.
+    pub(super) fn set_index_bytes(&mut self, bytes: u64) {
+        update_sum(&self.shared.index_bytes, &mut self.own_index_bytes, bytes);
+    }
+
+    /// The free bytes at the last probe, and how many of them a subject index must leave. The index
+    /// can do without the disk for a while, but the WAL and the manifest cannot.
+    pub(super) const fn for_index(&self) -> (u64, u64) {
+        (self.measured, self.tight_bytes())
     }
 
     fn publish(&mut self, own: Writes) {
@@ -282,6 +302,7 @@ impl Space {
                 Err(error) => self.io.report(error),
             }
             self.state_bytes = self.shared.state_bytes.load(Ordering::Relaxed);
+            self.index_bytes = self.shared.index_bytes.load(Ordering::Relaxed);
             // A full store needs some extra space before it accepts writes again, so that its state
             // does not flap.
             let needed = writes.unflushed + if self.is_full { self.reserve.bytes } else { 0 };
@@ -316,7 +337,7 @@ impl Space {
         let reserve = self.reserve.clone();
         let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
-        let needed = self.margin() + writes.unflushed + 2 * reserve.bytes;
+        let needed = self.margin() - self.index_bytes + writes.unflushed + 2 * reserve.bytes;
         let task = self.io.spawn(Queue::Allocation, move |fs| {
             if is_exhausted {
                 fs.remove(&reserve.path())?;
@@ -338,7 +359,7 @@ impl Space {
     }
 
     const fn margin(&self) -> u64 {
-        self.fixed_margin() + 2 * self.state_bytes
+        self.fixed_margin() + 2 * self.state_bytes + self.index_bytes
     }
 
     const fn tight_bytes(&self) -> u64 {
@@ -353,6 +374,7 @@ impl Space {
 impl Drop for Space {
     fn drop(&mut self) {
         self.set_state_bytes(0);
+        self.set_index_bytes(0);
         self.publish(Writes { unflushed: 0, unapplied: 0, ..self.own_writes });
     }
 }

@@ -1,242 +1,220 @@
-//! Blocks: the database rows that hold subjects. A block has all subjects in one range of keys,
-//! each with its posting list. Subjects are prefix-compressed: after `orders.new`, `orders.paid` is
-//! stored as "7 shared bytes, then `paid`".
-//!
-//! The ranges of a partition's blocks have no gaps between them, so reading one block is also
-//! enough to prove that a subject is absent. A row's key has the inclusive lower bound, and its
-//! value is:
+//! Blocks: the unit in which a table of the subject database is read and cached. A block has keys
+//! in ascending order, each with a value, and is searched in its encoded form. Keys are
+//! prefix-compressed: after `orders.new`, `orders.paid` is stored as "7 shared bytes, then `paid`".
 //!
 //! | field | encoding |
 //! |---|---|
-//! | exclusive upper bound | varint length and bytes; empty in the last block |
+//! | Bloom filter | varint length and bytes; mostly empty |
 //! | entries | varints for the shared prefix, suffix and value lengths; suffix; value |
-//! | restart points | a `u16` offset for every 16th entry, which shares no prefix |
-//! | their number | `u16` |
+//! | restart points | a `u32` offset for some of the entries, which share no prefix |
+//! | their number | `u32` |
 
 use std::cmp::Ordering;
-use std::ops::Range;
+use std::ops::{Deref, Range};
+use std::sync::Arc;
 
 use ringmesh_base::varint;
 
-use super::key::Key;
 use super::postings::{parse_len, partition_point};
 
 #[derive(Debug)]
 pub(super) struct Block {
-    /// The inclusive lower bound of the block's subjects.
-    pub(super) low: Key,
-    bytes: Box<[u8]>,
-    /// Where the upper bound is in `bytes`.
-    high: Range<usize>,
-    /// The offset of the restart points.
-    restarts: usize,
+    /// The frame that the block was read from.
+    bytes: Vec<u8>,
+    filter: Range<usize>,
+    entries: Range<usize>,
+    restart_count: usize,
 }
 
-/// A position in a block.
+/// A value, which keeps its block in memory.
 #[derive(Debug)]
-pub(super) struct Cursor<'a> {
-    rest: &'a [u8],
-    subject: Vec<u8>,
-    /// `None` at the end.
-    value: Option<&'a [u8]>,
+pub(super) struct Value {
+    pub(super) block: Arc<Block>,
+    pub(super) range: Range<usize>,
 }
 
-/// Cuts ascending entries into blocks.
+/// A position in a block, which only moves forward.
 #[derive(Debug)]
-pub(super) struct Builder {
-    current: Encoder,
-    /// The block before `current`, held back so that `finish` can even out the sizes of the last
-    /// two blocks.
-    previous: Option<Encoder>,
-    bytes_max: usize,
-    /// Finished blocks, for the caller to drain.
-    pub(super) blocks: Vec<Block>,
+pub(super) struct BlockCursor {
+    block: Arc<Block>,
+    /// At the end of the block, its last key.
+    key: Vec<u8>,
+    /// The next entry begins where this ends.
+    value: Range<usize>,
 }
 
-#[derive(Debug, Default)]
-struct Encoder {
-    low: Vec<u8>,
+#[derive(Debug)]
+pub(super) struct Encoder {
     entries: Vec<u8>,
     restarts: Vec<u8>,
-    count: usize,
-    last: Vec<u8>,
+    restart_interval: usize,
+    pub(super) count: usize,
+    pub(super) last: Vec<u8>,
 }
 
-/// The largest row that, with redb's overhead, fits into one 4 KiB page.
-pub(super) const ROW_BYTES_MAX: usize = 4040;
-const RESTART_INTERVAL: usize = 16;
+struct Entry<'a> {
+    /// The length of the prefix that the key shares with the previous key.
+    shared: usize,
+    suffix: &'a [u8],
+    value: Range<usize>,
+}
+
+/// A cursor steps over at most this many entries before it searches for its target.
+const STEPS_MAX: usize = 4;
 
 impl Block {
-    pub(super) fn new(low: &[u8], bytes: Box<[u8]>) -> Self {
-        let mut rest = &bytes[..];
-        let high_len = parse_len(&mut rest);
-        let start = bytes.len() - rest.len();
-        let restarts = bytes.len() - 2 - 2 * read_u16(&bytes, bytes.len() - 2);
-        Self { low: low.into(), high: start..start + high_len, restarts, bytes }
-    }
-
-    /// The only block of an empty index.
-    pub(super) fn empty() -> Self {
-        Encoder::default().finish(None)
+    /// The block that is encoded in `bytes[payload]`.
+    pub(super) fn new(bytes: Vec<u8>, payload: Range<usize>) -> Self {
+        let mut rest = &bytes[payload.clone()];
+        let filter_len = parse_len(&mut rest);
+        let start = payload.end - rest.len();
+        let restart_count = read_u32(&bytes, payload.end - 4);
+        let entries = start + filter_len..payload.end - 4 - 4 * restart_count;
+        Self { filter: start..entries.start, entries, restart_count, bytes }
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The exclusive upper bound; `None` in the last block.
-    pub(super) fn high(&self) -> Option<&[u8]> {
-        (!self.high.is_empty()).then(|| &self.bytes[self.high.clone()])
+    pub(super) fn filter(&self) -> &[u8] {
+        &self.bytes[self.filter.clone()]
     }
 
-    /// Whether `subject` is below the upper bound.
-    pub(super) fn reaches(&self, subject: &[u8]) -> bool {
-        self.high().is_none_or(|high| subject < high)
-    }
-
-    /// The place of a subject's encoded posting list in [`bytes`](Self::bytes).
-    pub(super) fn find(&self, subject: &[u8]) -> Option<Range<usize>> {
-        let mut rest = self.restart_before(subject);
-        // The length of the prefix that `subject` shares with the previous entry, which sorts
-        // before it.
+    /// Finds the first entry at or after `key`. Returns the place of its value in
+    /// [`bytes`](Self::bytes), and whether the entry has exactly that key.
+    pub(super) fn find_from(&self, key: &[u8]) -> Option<(Range<usize>, bool)> {
+        let mut at = self.restart_before(key);
+        // The length of the prefix that `key` shares with the previous entry, which sorts before
+        // it.
         let mut matched = 0;
-        while let Some((shared, suffix, value)) = parse_entry(&mut rest) {
-            // If this entry shares more with the previous entry than `subject` does, it also sorts
-            // before `subject`. If it shares less, it sorts after `subject`. Say we look for `abd`,
-            // and the previous entry was `abc`, so `matched` is 2. Then `abcx` shares 3 bytes and
-            // is skipped, while `ax` shares 1 byte and proves that `abd` is absent.
+        while let Some(Entry { shared, suffix, value }) = self.entry(at) {
+            at = value.end;
+            // If this entry shares more with the previous entry than `key` does, it also sorts
+            // before `key`. If it shares less, it sorts after `key`. Say we look for `abd`, and the
+            // previous entry was `abc`, so `matched` is 2. Then `abcx` shares 3 bytes and is
+            // skipped, while `ax` shares 1 byte and proves that `abd` is absent.
             match shared.cmp(&matched) {
                 Ordering::Greater => continue,
-                Ordering::Less => return None,
+                Ordering::Less => return Some((value, false)),
                 Ordering::Equal => {}
             }
-            let wanted = &subject[matched..];
+            let wanted = &key[matched..];
             let common = common_prefix(suffix, wanted);
             match suffix.get(common).cmp(&wanted.get(common)) {
                 Ordering::Less => matched += common,
-                Ordering::Equal => {
-                    let end = self.restarts - rest.len();
-                    return Some(end - value.len()..end);
-                }
-                Ordering::Greater => return None,
+                order => return Some((value, order == Ordering::Equal)),
             }
         }
         None
     }
 
-    /// A cursor at the first entry at or after `subject`.
-    pub(super) fn seek(&self, subject: &[u8]) -> Cursor<'_> {
-        let mut cursor = Cursor::new(self.restart_before(subject));
-        while cursor.entry().is_some_and(|(found, _)| found < subject) {
-            cursor.advance();
-        }
-        cursor
+    /// The offset of the last restart point at or before `key`, or else of the first entry.
+    fn restart_before(&self, key: &[u8]) -> usize {
+        let offset =
+            |index: usize| self.entries.start + read_u32(&self.bytes, self.entries.end + 4 * index);
+        let is_before = |index| self.entry(offset(index)).is_some_and(|entry| entry.suffix <= key);
+        offset(partition_point(self.restart_count, is_before).saturating_sub(1))
     }
 
-    /// The entries from the last restart point at or before `subject`.
-    fn restart_before(&self, subject: &[u8]) -> &[u8] {
-        let entries = &self.bytes[self.high.end..self.restarts];
-        let from = |index: usize| &entries[read_u16(&self.bytes, self.restarts + 2 * index)..];
-        let count = (self.bytes.len() - 2 - self.restarts) / 2;
-        let is_before =
-            |index| parse_entry(&mut from(index)).is_some_and(|(_, suffix, _)| suffix <= subject);
-        partition_point(count, is_before).checked_sub(1).map_or(entries, from)
-    }
-}
-
-impl<'a> Cursor<'a> {
-    fn new(entries: &'a [u8]) -> Self {
-        let mut cursor = Self { rest: entries, subject: Vec::new(), value: None };
-        cursor.advance();
-        cursor
-    }
-
-    /// The subject and its encoded posting list.
-    pub(super) fn entry(&self) -> Option<(&[u8], &'a [u8])> {
-        Some((&self.subject, self.value?))
-    }
-
-    pub(super) fn advance(&mut self) {
-        self.value = parse_entry(&mut self.rest).map(|(shared, suffix, value)| {
-            self.subject.truncate(shared);
-            self.subject.extend_from_slice(suffix);
-            value
-        });
+    #[inline]
+    fn entry(&self, at: usize) -> Option<Entry<'_>> {
+        let mut rest = &self.bytes[at..self.entries.end];
+        let (shared, suffix_len, value_len) = match *rest {
+            [] => return None,
+            // Nearly all lengths fit into one byte, and a search parses dozens of entries.
+            [shared, suffix, value, ..] if shared | suffix | value < 0x80 => {
+                rest = &rest[3..];
+                (shared.into(), suffix.into(), value.into())
+            }
+            _ => (parse_len(&mut rest), parse_len(&mut rest), parse_len(&mut rest)),
+        };
+        let start = self.entries.end - rest.len() + suffix_len;
+        Some(Entry { shared, suffix: &rest[..suffix_len], value: start..start + value_len })
     }
 }
 
-impl Builder {
-    /// Starts a run of blocks at the inclusive bound `low`.
-    pub(super) fn new(low: &[u8]) -> Self {
-        let current = Encoder { low: low.to_vec(), ..Encoder::default() };
-        Self { current, previous: None, bytes_max: ROW_BYTES_MAX, blocks: Vec::new() }
+impl Deref for Value {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.block.bytes[self.range.clone()]
+    }
+}
+
+impl BlockCursor {
+    /// A cursor at the first entry at or after `key`, if there is such an entry.
+    pub(super) fn new(block: Arc<Block>, key: &[u8]) -> Option<Self> {
+        let mut cursor = Self { block, key: Vec::new(), value: 0..0 };
+        cursor.search(key).then_some(cursor)
     }
 
-    pub(super) fn push(&mut self, subject: &[u8], value: &[u8]) {
-        // The subject counts twice, because the block also stores its upper bound, which is about
-        // as long.
-        let size = self.current.size() + 2 * subject.len() + value.len();
-        if size > self.bytes_max && self.current.count > 0 {
-            // The new block's lower bound is the shortest prefix of `subject` that sorts after the
-            // previous subject.
-            let low = subject[..=common_prefix(&self.current.last, subject)].to_vec();
-            let full = std::mem::replace(&mut self.current, Encoder { low, ..Encoder::default() });
-            self.blocks.extend(self.previous.take().map(|encoder| encoder.finish(Some(&full.low))));
-            self.previous = Some(full);
-        }
-        self.current.push(subject, value);
+    pub(super) fn key(&self) -> &[u8] {
+        &self.key
     }
 
-    /// Whether the blocks built so far are so small that the caller should merge the next block
-    /// into them.
-    pub(super) fn is_underfull(&self) -> bool {
-        self.previous.is_none() && self.current.entries.len() < ROW_BYTES_MAX / 4
+    pub(super) fn value(&self) -> &[u8] {
+        &self.block.bytes[self.value.clone()]
     }
 
-    /// Ends the run at the exclusive bound `high`, and returns the remaining blocks.
-    pub(super) fn finish(mut self, high: Option<&[u8]>) -> Vec<Block> {
-        // The last block is less than half full. Redistribute the entries of the last two blocks,
-        // so that 4,000 and 200 bytes become about 2,360 and 1,840. A previous block that exceeds
-        // `ROW_BYTES_MAX`, as one huge entry can make it, is left alone.
-        if self.current.size() < ROW_BYTES_MAX / 2
-            && let Some(previous) = self.previous.take_if(|encoder| encoder.size() <= ROW_BYTES_MAX)
-        {
-            let first = Encoder { low: previous.low.clone(), ..Encoder::default() };
-            let last = std::mem::replace(&mut self.current, first);
-            // A little over half of the total, so that the two blocks come out about equal.
-            self.bytes_max = (previous.size() + last.size()) * 9 / 16;
-            for encoder in [previous, last] {
-                let mut cursor = Cursor::new(&encoder.entries);
-                while let Some((subject, value)) = cursor.entry() {
-                    self.push(subject, value);
-                    // The first of the two blocks is complete. The second block takes all that is
-                    // left.
-                    if self.previous.is_some() {
-                        self.bytes_max = ROW_BYTES_MAX;
-                    }
-                    cursor.advance();
-                }
+    /// Moves forward to the first entry at or after `key`. Returns false if there is none.
+    pub(super) fn seek(&mut self, key: &[u8]) -> bool {
+        for _ in 0..STEPS_MAX {
+            if *self.key >= *key {
+                return true;
+            }
+            if !self.advance() {
+                return false;
             }
         }
-        self.blocks.extend(self.previous.map(|encoder| encoder.finish(Some(&self.current.low))));
-        self.blocks.push(self.current.finish(high));
-        self.blocks
+        self.search(key)
+    }
+
+    /// Moves to the next entry. Returns false if there is none.
+    pub(super) fn advance(&mut self) -> bool {
+        let Some(entry) = self.block.entry(self.value.end) else { return false };
+        self.key.truncate(entry.shared);
+        self.key.extend_from_slice(entry.suffix);
+        self.value = entry.value;
+        true
+    }
+
+    fn search(&mut self, key: &[u8]) -> bool {
+        self.value.end = self.block.restart_before(key);
+        while self.advance() {
+            if *self.key >= *key {
+                return true;
+            }
+        }
+        false
     }
 }
 
 impl Encoder {
-    fn size(&self) -> usize {
-        self.low.len() + self.entries.len() + self.restarts.len()
+    /// An empty block, in which one of every `restart_interval` entries is a restart point.
+    pub(super) const fn new(restart_interval: usize) -> Self {
+        Self {
+            entries: Vec::new(),
+            restarts: Vec::new(),
+            restart_interval,
+            count: 0,
+            last: Vec::new(),
+        }
     }
 
-    fn push(&mut self, subject: &[u8], value: &[u8]) {
-        let shared = if self.count.is_multiple_of(RESTART_INTERVAL) {
-            self.restarts.extend(encode_u16(self.entries.len()));
+    pub(super) const fn size(&self) -> usize {
+        self.entries.len() + self.restarts.len()
+    }
+
+    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
+        debug_assert!(self.last.is_empty() || *key > *self.last, "keys must ascend");
+        let shared = if self.count.is_multiple_of(self.restart_interval) {
+            self.restarts.extend(encode_u32(self.entries.len()));
             0
         } else {
-            common_prefix(&self.last, subject)
+            common_prefix(&self.last, key)
         };
-        let suffix = &subject[shared..];
+        let suffix = &key[shared..];
         for len in [shared, suffix.len(), value.len()] {
             varint::encode(&mut self.entries, len as u64);
         }
@@ -247,40 +225,28 @@ impl Encoder {
         self.count += 1;
     }
 
-    fn finish(self, high: Option<&[u8]>) -> Block {
-        let high = high.unwrap_or_default();
-        let mut bytes = Vec::with_capacity(self.size() + high.len() + 5);
-        varint::encode(&mut bytes, high.len() as u64);
-        for part in [high, &self.entries, &self.restarts, &encode_u16(self.restarts.len() / 2)] {
+    /// Returns the encoded block, which must have an entry, and begins the next block.
+    pub(super) fn finish(&mut self, filter: &[u8]) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(filter.len() + self.size() + 8);
+        varint::encode(&mut bytes, filter.len() as u64);
+        for part in [filter, &self.entries, &self.restarts, &encode_u32(self.restarts.len() / 4)] {
             bytes.extend_from_slice(part);
         }
-        Block::new(&self.low, bytes.into())
+        self.entries.clear();
+        self.restarts.clear();
+        self.count = 0;
+        bytes
     }
-}
-
-/// Consumes an entry: the length of the shared prefix, the suffix and the value.
-#[inline]
-fn parse_entry<'a>(input: &mut &'a [u8]) -> Option<(usize, &'a [u8], &'a [u8])> {
-    if input.is_empty() {
-        return None;
-    }
-    let shared = parse_len(input);
-    let suffix_len = parse_len(input);
-    let value_len = parse_len(input);
-    let (suffix, rest) = input.split_at(suffix_len);
-    let (value, rest) = rest.split_at(value_len);
-    *input = rest;
-    Some((shared, suffix, value))
 }
 
 fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-fn read_u16(bytes: &[u8], at: usize) -> usize {
-    usize::from(u16::from_le_bytes([bytes[at], bytes[at + 1]]))
+fn read_u32(bytes: &[u8], at: usize) -> usize {
+    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]) as usize
 }
 
-fn encode_u16(value: usize) -> [u8; 2] {
-    u16::try_from(value).expect("entries start within the size of a row").to_le_bytes()
+fn encode_u32(value: usize) -> [u8; 4] {
+    u32::try_from(value).expect("a block is shorter than 4 GiB").to_le_bytes()
 }

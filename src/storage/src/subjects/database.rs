@@ -1,70 +1,83 @@
-//! The shard's redb database of subjects, as a series of immutable snapshots. Everything here
-//! blocks.
+//! The shard's database of subjects: a log-structured merge tree, as a series of immutable
+//! snapshots.
 //!
-//! The database changes only in checkpoints. Each checkpoint stores the database's `Root` in the
-//! manifest.
+//! Each checkpoint adds a sorted *run* with its changes, and runs of similar size are merged. A
+//! subject is thus rewritten a few times in its life. A tree that is updated in place would rewrite
+//! nearly all of its pages at each checkpoint, if the subjects are random.
 //!
-//! The shard must be able to read the last checkpoint while a worker writes the next one, and that
-//! write can fail, for example on a full disk. A redb instance is unusable after a failed commit.
-//! So each `Transaction` opens a new redb instance at the root of its parent snapshot. If the
-//! commit succeeds, that instance becomes the next `Snapshot`. If it fails, the parent goes on
-//! serving reads.
+//! A run has a *section* for each partition that it changes. A section names the state that it
+//! builds on, so the sections of a partition form a *chain*, from the newest back to the section
+//! that began with an empty index. Clearing a partition just starts a new chain. The sections that
+//! are in no chain are *dead*, and a merge leaves them out.
 //!
-//! The database has two tables. `partitions` has one `Record` for each partition. `rows` has the
-//! blocks and pages of all partitions. These pages are unrelated to the pages of redb's file.
-//!
-//! Each row's key starts with a number from its partition's record, the *generation*. Clearing a
-//! partition just gives it a new generation. Its old rows are garbage until the live rows are
-//! copied to a new file.
+//! A section has two tables. One maps subjects to their posting lists, each of which replaces the
+//! subject's list in the older sections. The other has the pages of long lists.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use redb::{
-    Database, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
-};
 use serde::{Deserialize, Serialize};
 
-use super::backend::{Backend, PageFile};
-use super::block::Block;
-use super::cache::{Address, Row};
+use super::run::{Reader, Run, RunName};
+use super::state::STAMP_EMPTY;
+use super::table::{Cursor, Table};
 use crate::error::{Error, Result};
 use crate::frame::Codec;
 use crate::io::Fs;
 
-/// The state of the database after one commit.
+/// The state of the database after one checkpoint.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Snapshot {
-    pub(super) root: Root,
+    /// Oldest first.
+    pub(super) runs: Vec<Arc<Run>>,
     /// By partition id.
-    pub(super) records: BTreeMap<u64, Record>,
-    rows: ReadOnlyTable<Bytes, Bytes>,
-    backend: Backend,
-    _database: Database,
+    pub(super) chains: BTreeMap<u64, Chain>,
+    /// For how many checkpoints the name of a securely erased subject may have lingered in a run; 0
+    /// if there is no such subject. The higher it gets, the sooner all runs are merged.
+    pub(super) erasure_age: u64,
+    pub(super) sizes: Sizes,
 }
 
-/// What the manifest stores in order to open the database at one commit.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Root {
-    pub(super) file_number: u64,
-    file_id: u64,
-    /// The bytes that one redb page takes in the file, with its checksum and encryption.
-    slot_bytes: usize,
-    /// The [`Codec::fingerprint`] of the file.
-    pub(super) fingerprint: u64,
-    commit: u64,
-    /// The last generation assigned.
-    pub(super) generation: u64,
-    /// The size of the rows that no record refers to.
-    pub(super) garbage_bytes: u64,
-    /// For how many commits the name of a securely erased subject may have lingered in a free redb
-    /// page; 0 if there is no such subject. The higher it gets, the sooner the live rows are copied
-    /// to a new file.
-    pub(super) erasure_age: u64,
-    len: u64,
-    /// redb's own header, which points to its tree. It is stored here and not in the file, so that
-    /// a commit takes effect only together with its checkpoint.
-    header: Vec<u8>,
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Sizes {
+    /// The keys and values that reads can find.
+    pub(super) live: u64,
+    /// The other keys and values: those that were replaced, tombstones, and dead sections.
+    pub(super) garbage: u64,
+    /// The part of the garbage that is in dead sections.
+    pub(super) dead: u64,
+    /// An estimate of the file that a merge of all runs would write.
+    pub(super) merged: u64,
+    /// The memory of the unsaved runs.
+    pub(super) unsaved: u64,
+}
+
+/// The live sections of a partition, newest first. There is at least one.
+#[derive(Clone, Debug)]
+pub(super) struct Chain(pub(super) Arc<[(Arc<Run>, Section)]>);
+
+/// What one run has for one partition.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Section {
+    pub(super) partition: u64,
+    /// The stamp of the state that the section builds on.
+    pub(super) parent: u64,
+    /// The partition's state with this section.
+    pub(super) record: Record,
+    /// By [`Kind`].
+    pub(super) tables: [Option<Table>; 2],
+    /// The size of the keys and values in the tables.
+    pub(super) entry_bytes: u64,
+    /// The size of the tables in the run.
+    pub(super) file_bytes: u64,
+}
+
+/// One of the tables of a section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Subjects,
+    Pages,
 }
 
 /// The state of one partition's index.
@@ -73,10 +86,8 @@ pub(super) struct Record {
     /// Identifies this state of the index. The partition's checkpoint has the same stamp, which
     /// shows that the two belong together.
     pub(super) stamp: u64,
-    /// The key prefix of the partition's rows.
-    pub(super) generation: u64,
     pub(super) subjects: u64,
-    /// The size of the partition's rows.
+    /// The size of the keys and values that reads can find.
     pub(super) bytes: u64,
     pub(super) coverage: Coverage,
 }
@@ -92,253 +103,153 @@ pub(super) enum Coverage {
     Unknown,
 }
 
-/// A commit in progress.
-pub(super) struct Transaction {
-    pub(super) root: Root,
-    pub(super) records: BTreeMap<u64, Record>,
-    transaction: WriteTransaction,
-    backend: Backend,
-    database: Database,
+/// What the manifest stores in order to open the database.
+#[derive(Serialize, Deserialize)]
+struct Root {
+    runs: Vec<RunName>,
+    erasure_age: u64,
 }
 
-pub(super) type Bytes = &'static [u8];
-pub(super) type RedbResult<T> = Result<T, redb::Error>;
-
-const ROWS: TableDefinition<'_, Bytes, Bytes> = TableDefinition::new("rows");
-const RECORDS: TableDefinition<'_, u64, Bytes> = TableDefinition::new("partitions");
-/// The shard caches rows, so redb's cache is for branch pages and for buffering writes.
-const CACHE_BYTES: usize = 2 << 20;
+/// Begins a root, and identifies the format. A release that finds another format rebuilds the
+/// index. The releases with a B-tree do so because ten such bytes are no valid varint.
+const FORMAT: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
+/// About the size of a section in a footer.
+const SECTION_BYTES: u64 = 64;
 
 impl Snapshot {
+    /// Opens the database that a manifest's `root` names. It blocks, and reads each run's footer.
+    /// A root of another format yields an empty database.
     pub(super) fn open(fs: &Fs, directory: &Path, codec: &Codec, root: &[u8]) -> Result<Self> {
-        let root: Root = postcard::from_bytes(root)
+        let Some(root) = root.strip_prefix(FORMAT) else { return Ok(Self::default()) };
+        let Root { runs, erasure_age } = postcard::from_bytes(root)
             .map_err(|_| Error::corruption(directory, 0, "invalid root of the subject index"))?;
-        let path = file_path(directory, root.file_number);
-        let codec = codec.for_file(root.fingerprint);
-        let file = PageFile::open(fs, &path, codec, (root.file_id, root.slot_bytes, root.commit))?;
-        let backend = Backend::new(file, &root.header, root.len, None);
-        let open = || {
-            let database = open_database(&backend)?;
-            let records = read_records(&database)?;
-            Self::new(root, records, backend.clone(), database)
-        };
-        open().map_err(|error| backend.explain(&error))
+        let open = |name| Run::open(fs, directory, codec, name).map(Arc::new);
+        let runs: Vec<_> = runs.into_iter().map(open).collect::<Result<_>>()?;
+        let sections = runs.iter().flat_map(|run| &run.sections);
+        let stamps = sections.map(|section| (section.partition, section.record.stamp)).collect();
+        let mut snapshot = Self { runs, erasure_age, ..Self::default() };
+        snapshot.link(stamps);
+        Ok(snapshot)
     }
 
-    fn new(
-        root: Root,
-        records: BTreeMap<u64, Record>,
-        backend: Backend,
-        database: Database,
-    ) -> RedbResult<Self> {
-        let rows = database.begin_read()?.open_table(ROWS)?;
-        Ok(Self { root, records, rows, backend, _database: database })
+    /// What the manifest must store for [`open`](Self::open); empty without a file.
+    pub(super) fn root(&self) -> Vec<u8> {
+        let runs: Vec<_> = self.saved_runs().map(|run| run.name).collect();
+        if runs.is_empty() {
+            return Vec::new();
+        }
+        [FORMAT, &encode(&Root { runs, erasure_age: self.erasure_age })].concat()
     }
 
-    pub(super) fn file(&self) -> &PageFile {
-        &self.backend.file
+    pub(super) fn saved_runs(&self) -> impl Iterator<Item = &Arc<Run>> {
+        self.runs.iter().filter(|run| run.file().is_some())
     }
 
-    /// Runs `read`, and keeps new commits from reusing this snapshot's pages meanwhile. Returns
-    /// `None` if they may have been reused already. For worker threads.
-    pub(super) fn pinned<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
-        let _pin = self.file().pin(self.root.commit)?;
-        Some(read())
+    pub(super) fn has_run(&self, number: u64) -> bool {
+        self.runs.iter().any(|run| run.name.number == number)
     }
 
-    pub(super) fn read(&self, generation: u64, address: &Address) -> Result<Row> {
-        let row = match address {
-            Address::Block(subject) => {
-                read_block(&self.rows, generation, subject).map(|block| Row::Block(Arc::new(block)))
-            }
-            Address::Page(first) => {
-                read_page(&self.rows, generation, *first).map(|page| Row::Page(*first, page))
-            }
-        };
-        row.map_err(|error| self.backend.explain(&error))
+    /// Whether a file was written with another encryption key than that of `codec`.
+    pub(super) fn is_outdated(&self, codec: &Codec) -> bool {
+        self.saved_runs().any(|run| run.name.fingerprint != codec.fingerprint())
     }
 
-    /// Starts the next commit in the same file.
-    pub(super) fn begin(&self, codec: &Codec) -> Result<Transaction> {
-        Transaction::new(self.backend.file.clone(), codec, self.root.clone(), self.records.clone())
-    }
-}
-
-// redb commits when it is dropped, by which time a later commit may have reused this snapshot's
-// pages. `detach` refuses that I/O.
-impl Drop for Snapshot {
-    fn drop(&mut self) {
-        self.backend.detach();
-    }
-}
-
-impl Transaction {
-    /// Starts the first commit of a new file.
-    pub(super) fn create(
-        fs: &Fs,
-        directory: &Path,
-        codec: &Codec,
-        (file_number, file_id): (u64, u64),
-    ) -> Result<Self> {
-        let file = PageFile::create(fs, &file_path(directory, file_number), codec, file_id)?;
-        fs.sync_directory(directory)?;
-        let slot_bytes = file.slot_bytes;
-        let fingerprint = codec.fingerprint();
-        let root = Root { file_number, file_id, slot_bytes, fingerprint, ..Root::default() };
-        Self::new(file, codec, root, BTreeMap::new())
+    /// The stamp of each partition that has a chain.
+    pub(super) fn stamps(&self) -> BTreeMap<u64, u64> {
+        self.chains.iter().map(|(partition, chain)| (*partition, chain.record().stamp)).collect()
     }
 
-    fn new(
-        file: Arc<PageFile>,
-        codec: &Codec,
-        mut root: Root,
-        records: BTreeMap<u64, Record>,
-    ) -> Result<Self> {
-        let sealer = codec.sealer();
-        root.commit = file.start_commit(root.commit, &sealer)?;
-        let backend = Backend::new(file, &root.header, root.len, Some(sealer));
-        let database = open_database(&backend).map_err(|error| backend.explain(&error))?;
-        match database.begin_write() {
-            Ok(transaction) => Ok(Self { root, records, transaction, backend, database }),
-            Err(error) => {
-                backend.detach();
-                Err(backend.explain(&error.into()))
+    /// Finds the chains that lead to `stamps`, after the runs have changed.
+    pub(super) fn link(&mut self, mut stamps: BTreeMap<u64, u64>) {
+        let mut chains = BTreeMap::<u64, Vec<_>>::new();
+        let mut entry_bytes = 0;
+        for run in self.runs.iter().rev() {
+            for section in &run.sections {
+                entry_bytes += section.entry_bytes;
+                let wanted = stamps.get_mut(&section.partition);
+                if let Some(wanted) = wanted.filter(|stamp| **stamp == section.record.stamp) {
+                    *wanted = section.parent;
+                    chains.entry(section.partition).or_default().push((run.clone(), *section));
+                }
             }
         }
-    }
-
-    pub(super) fn with_rows<T>(
-        &self,
-        write: impl FnOnce(&mut redb::Table<'_, Bytes, Bytes>) -> RedbResult<T>,
-    ) -> Result<T> {
-        let run = || write(&mut self.transaction.open_table(ROWS)?);
-        run().map_err(|error| self.backend.explain(&error))
-    }
-
-    /// Replaces or deletes the record of a partition.
-    pub(super) fn set_record(&mut self, partition: u64, record: Option<Record>) -> Result<()> {
-        let mut write = || {
-            let mut table = self.transaction.open_table(RECORDS)?;
-            if let Some(record) = record {
-                table.insert(partition, &encode(&record)[..])?;
-                self.records.insert(partition, record);
-            } else {
-                table.remove(partition)?;
-                self.records.remove(&partition);
-            }
-            Ok(())
-        };
-        write().map_err(|error| self.backend.explain(&error))
-    }
-
-    /// Runs `write` and commits. The caller must sync the file.
-    pub(super) fn commit(
-        mut self,
-        write: impl FnOnce(&mut Self) -> Result<()>,
-    ) -> Result<Snapshot> {
-        // The empty `with_rows` creates the table in a new file, because a snapshot must open it.
-        if let Err(error) = self.with_rows(|_| Ok(())).and_then(|()| write(&mut self)) {
-            self.backend.detach();
-            return Err(error);
+        // After a restart, a chain lacks the sections that were in unsaved runs.
+        chains.retain(|partition, _| stamps[partition] == STAMP_EMPTY);
+        self.chains = chains.into_iter().map(|(id, chain)| (id, Chain(chain.into()))).collect();
+        let unsaved = self.runs.iter().filter(|run| run.file().is_none());
+        let unsaved = unsaved.map(|run| run.size()).sum();
+        let mut sizes = Sizes { dead: entry_bytes, unsaved, ..Sizes::default() };
+        for chain in self.chains.values() {
+            let sections = || chain.0.iter().map(|(_, section)| section);
+            let entries: u64 = sections().map(|section| section.entry_bytes).sum();
+            let files: u64 = sections().map(|section| section.file_bytes).sum();
+            let live = chain.record().bytes;
+            let share = u128::from(files) * u128::from(live) / u128::from(entries.max(1));
+            sizes.merged += SECTION_BYTES + u64::try_from(share).unwrap_or(files);
+            sizes.live += live;
+            sizes.dead -= entries;
         }
-        let Self { mut root, records, mut transaction, backend, database } = self;
-        // Without quick repair, opening the database would read the whole file.
-        transaction.set_quick_repair(true);
-        let commit = || {
-            // While a read transaction is open on the parent, redb cannot reuse the parent's pages,
-            // which it would otherwise do right after the commit.
-            let _parent = database.begin_read()?;
-            Ok(transaction.commit()?)
-        };
-        let result = commit();
-        (root.header, root.len) = backend.make_read_only();
-        let snapshot =
-            result.and_then(|()| Snapshot::new(root, records, backend.clone(), database));
-        snapshot.map_err(|error| backend.explain(&error))
+        self.sizes = Sizes { garbage: entry_bytes - sizes.live, ..sizes };
+    }
+
+    /// For each run that has live sections, by number, their size in the file.
+    pub(super) fn live_file_bytes(&self) -> BTreeMap<u64, u64> {
+        let mut bytes = BTreeMap::new();
+        for (run, section) in self.chains.values().flat_map(|chain| chain.0.iter()) {
+            *bytes.entry(run.name.number).or_default() += SECTION_BYTES + section.file_bytes;
+        }
+        bytes
     }
 }
 
-/// Reads every row of the index that a manifest's `root` names.
+impl Chain {
+    pub(super) fn record(&self) -> Record {
+        self.0[0].1.record
+    }
+
+    /// Newest first.
+    pub(super) fn tables(&self, kind: Kind) -> impl Iterator<Item = (&Arc<Run>, Table)> {
+        self.0.iter().filter_map(move |(run, section)| Some((run, section.tables[kind as usize]?)))
+    }
+}
+
+/// Reads every block of the index that a manifest's `root` names.
 pub(crate) fn verify(fs: &Fs, directory: &Path, codec: &Codec, root: &[u8]) -> Result<()> {
-    // The manifest names no index.
-    if root.is_empty() {
-        return Ok(());
+    let mut reader = Reader::sequential();
+    for chain in Snapshot::open(fs, directory, codec, root)?.chains.values() {
+        let mut cursor = Cursor::new(chain.tables(Kind::Subjects).chain(chain.tables(Kind::Pages)));
+        cursor.seek(&mut reader, &[])?;
+        while cursor.skip_leaves(&mut reader)? {}
     }
-    let snapshot = Snapshot::open(fs, directory, codec, root)?;
-    let read =
-        || -> RedbResult<()> { Ok(snapshot.rows.iter()?.try_for_each(|row| row.map(drop))?) };
-    read().map_err(|error| snapshot.backend.explain(&error))
+    Ok(())
 }
 
 /// Whether a manifest's `root` names an encrypted file.
 pub(crate) fn is_encrypted(root: &[u8]) -> bool {
-    postcard::from_bytes::<Root>(root).is_ok_and(|root| root.fingerprint != 0)
+    let root = root.strip_prefix(FORMAT).and_then(|root| postcard::from_bytes::<Root>(root).ok());
+    root.is_some_and(|root| root.runs.iter().any(|run| run.fingerprint != 0))
 }
 
-/// The block whose range contains `subject`.
+/// The key of the page of `subject` whose first sequence is `first`.
 ///
-/// A block's key has the lower bound of its range, so this is the last block with a key up to
-/// `subject`. The ranges have no gaps. If that block ends before `subject`, a row has been lost.
-pub(super) fn read_block(
-    rows: &impl ReadableTable<Bytes, Bytes>,
-    generation: u64,
-    subject: &[u8],
-) -> RedbResult<Block> {
-    let first = block_key(generation, &[]);
-    let key = block_key(generation, subject);
-    let (found, value) =
-        rows.range(&first[..]..=&key[..])?.next_back().ok_or_else(missing_row)??;
-    let block = Block::new(&found.value()[first.len()..], value.value().into());
-    if block.reaches(subject) { Ok(block) } else { Err(missing_row()) }
+/// A checkpoint writes pages in the order of their subjects, so their keys must sort that way. Two
+/// zeros end the subject, and a zero within it is escaped.
+pub(super) fn page_key(subject: &[u8], first: u64) -> Vec<u8> {
+    let mut key = Vec::with_capacity(subject.len() + 10);
+    for byte in subject {
+        key.push(*byte);
+        key.extend((*byte == 0).then_some(1));
+    }
+    key.extend([0, 0]);
+    key.extend(first.to_be_bytes());
+    key
 }
 
-pub(super) fn read_page(
-    rows: &impl ReadableTable<Bytes, Bytes>,
-    generation: u64,
-    first: u64,
-) -> RedbResult<Arc<[u8]>> {
-    Ok(rows.get(&page_key(generation, first)[..])?.ok_or_else(missing_row)?.value().into())
-}
-
-pub(super) fn block_key(generation: u64, low: &[u8]) -> Vec<u8> {
-    [&generation.to_be_bytes()[..], &[0], low].concat()
-}
-
-/// The key of the page whose first sequence is `first`. A sequence belongs to only one subject, so
-/// the key need not include the subject.
-pub(super) fn page_key(generation: u64, first: u64) -> Vec<u8> {
-    [&generation.to_be_bytes()[..], &[1], &first.to_be_bytes()].concat()
+/// The error for a database that lacks what its own entries, or a partition, refer to.
+pub(super) fn missing(what: &str) -> Error {
+    Error::corruption(Path::new("subject index"), 0, format!("{what} is missing"))
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("writing to a vector cannot fail")
-}
-
-pub(super) fn file_path(directory: &Path, number: u64) -> PathBuf {
-    directory.join(format!("subjects-{number}.idx"))
-}
-
-/// The number in the name of an index file.
-pub(super) fn parse_file_name(name: &str) -> Option<u64> {
-    name.strip_prefix("subjects-")?.strip_suffix(".idx")?.parse().ok()
-}
-
-fn open_database(backend: &Backend) -> RedbResult<Database> {
-    Ok(Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend.clone())?)
-}
-
-fn read_records(database: &Database) -> RedbResult<BTreeMap<u64, Record>> {
-    let table = database.begin_read()?.open_table(RECORDS)?;
-    let mut records = BTreeMap::new();
-    for row in table.iter()? {
-        let (partition, record) = row?;
-        let record = postcard::from_bytes(record.value());
-        let record = record.map_err(|error| redb::Error::Corrupted(error.to_string()))?;
-        records.insert(partition.value(), record);
-    }
-    Ok(records)
-}
-
-fn missing_row() -> redb::Error {
-    redb::Error::Corrupted("a row is missing".to_owned())
 }

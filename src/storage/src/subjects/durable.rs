@@ -3,11 +3,11 @@
 //! A stream can have more subjects than fit into memory, but a publish must not wait for the disk.
 //! The index therefore has two parts. The shard's database has the index as of the last checkpoint,
 //! and an overlay in memory has the changes since then. A write changes only the overlay. A read
-//! combines both parts, and returns `Pending` while it waits for a row of the database.
+//! combines both parts, and returns `Pending` while it waits for a block of the database.
 //!
 //! For example, the database has sequences 3 and 8 for `orders.new`. A publish inserts 12, and a
 //! limit removes 3, so the overlay holds "+12, -3" and a read sees 8 and 12. The next checkpoint
-//! *freezes* the overlay, and a worker thread merges it into the database. Meanwhile, new changes
+//! *freezes* the overlay, and a worker thread writes it to the database. Meanwhile, new changes
 //! go to a fresh layer on top of the frozen layer.
 //!
 //! Two kinds of background work repair the index, and reads are pending during both:
@@ -71,8 +71,8 @@ impl DurableIndex {
     }
 
     /// Like [`remove`](Self::remove), for a secure erasure. If the subject has no other message,
-    /// its name must also leave the database's file, which takes a copy of the whole file. A small
-    /// index is copied at the next checkpoint, and a larger index waits one more checkpoint for
+    /// its name must also leave the database's files, which takes a merge of all of them. A small
+    /// index is merged at the next checkpoint, and a larger index waits one more checkpoint for
     /// every 16 MiB.
     pub(crate) fn erase(&self, subject: &[u8], seq: u64) {
         self.remove(subject, seq);
@@ -93,7 +93,7 @@ impl DurableIndex {
             return;
         }
         state.sweep.get_or_insert_with(|| Sweep::new(&state.overlay_bytes)).push(first..=last);
-        state.loader.wake(state.source.partition);
+        state.loader.wake(state.partition);
     }
 
     /// Advances a sweep by one bounded step. Call it whenever the store reports the partition as
@@ -214,12 +214,12 @@ impl DurableIndex {
     }
 
     /// Empties the index, once the partition's removal is durable. The next checkpoint drops the
-    /// partition's rows from the database.
+    /// partition's sections from the database.
     pub(crate) fn destroy(&self) {
         let mut state = self.state_mut();
+        self.store.release(state.partition, state.base.stamp);
         state.set_base(Some(Default::default()));
         state.rollback();
-        self.store.release(state.source.partition);
     }
 
     fn view<T>(
@@ -251,7 +251,7 @@ impl DurableIndex {
             state.sweep = Some(sweep);
         }
         if result.is_ok() {
-            state.loader.wake(state.source.partition);
+            state.loader.wake(state.partition);
         }
         result
     }
@@ -259,11 +259,11 @@ impl DurableIndex {
     /// Makes the store report the partition as ready, so that its pending calls are repeated.
     fn wake(&self) {
         let state = self.state.borrow();
-        state.loader.wake(state.source.partition);
+        state.loader.wake(state.partition);
     }
 
     /// Borrows the layers, after a [`refresh`](Layers::refresh) if the database has been discarded
-    /// or copied since the last access. So does `state_mut`.
+    /// since the last access. So does `state_mut`.
     fn state(&self) -> Ref<'_, Layers> {
         if !self.state.borrow().is_current() {
             self.state.borrow_mut().refresh();

@@ -3,7 +3,7 @@
 //! The index maps each subject to the sequences of its messages. The overlay is a stack of *layers*
 //! on top of the database. A layer has a `Delta` for each subject that it changes, and only the top
 //! layer is ever written to. A checkpoint freezes the top layer and shares it with a worker thread,
-//! which merges it into the database. If the checkpoint is abandoned, the frozen layer stays in the
+//! which writes it to the database. If the checkpoint is abandoned, the frozen layer stays in the
 //! stack, and the next checkpoint writes it.
 //!
 //! A layer also tracks how it changes the number of subjects. Adding sequence 12 to `foo` creates a
@@ -23,7 +23,7 @@ use super::view::Changes;
 use crate::types::Footprint;
 
 /// The changes to one subject.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Delta {
     /// Sequences that this layer adds. The lower layers lack them.
     pub(super) added: Sequences,
@@ -101,6 +101,12 @@ impl Delta {
     /// 1 if the delta creates the subject, -1 if it empties it, and otherwise 0.
     pub(super) fn net_subjects(&self, below: u64) -> i64 {
         i64::from(below + self.added.len() > self.removed.len()) - i64::from(below > 0)
+    }
+
+    /// Adds the changes of the same subject in the next layer.
+    pub(super) fn extend(&mut self, newer: &Self) {
+        newer.added.iter().for_each(|seq| self.apply(Change::Insert, seq));
+        newer.removed.iter().for_each(|seq| self.apply(Change::Remove, seq));
     }
 
     fn bytes(&self) -> usize {

@@ -1,8 +1,7 @@
 //! Remembers where the most recently used subject is in each layer of a subject index.
 //!
 //! The index has layers of recent changes in memory, in which a subject has a slot. Below them is a
-//! database, whose rows are blocks of subjects, each subject with the posting list of its
-//! sequences.
+//! database, which has the posting list of each subject's sequences.
 //!
 //! A key-value put checks its subject, adds a sequence, checks the limit and removes a sequence.
 //! Only the first of these steps searches. The others go straight to the entries that it found.
@@ -16,7 +15,8 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
-use super::block::Block;
+use super::block::{Block, Value};
+use super::database::Kind;
 use super::deltas::Deltas;
 use super::loader::{Loader, Source};
 use super::overlay::Delta;
@@ -28,16 +28,18 @@ pub(super) struct Position {
     /// The subject's slot in the layers that have been searched so far, newest first. `None` for a
     /// layer that has no change to the subject.
     slots: Vec<Option<usize>>,
-    /// The block that covers the subject, and the byte range of the subject's posting list in it.
-    /// The reference is weak, or every stream's index would keep one block in memory beyond the
-    /// cache's budget.
-    stored: Option<(Weak<Block>, Option<Range<usize>>)>,
+    stored: Stored,
 }
 
-/// A subject's row in the database: the block that covers it, and its posting list if it has one.
-pub(super) struct Stored {
-    block: Arc<Block>,
-    list: Option<Range<usize>>,
+/// What the database has for the subject.
+#[derive(Default)]
+enum Stored {
+    #[default]
+    Unknown,
+    Absent,
+    /// The block and the byte range of the posting list. The reference is weak, or every stream's
+    /// index would keep one block in memory beyond the cache's budget.
+    At(Weak<Block>, Range<usize>),
 }
 
 impl Position {
@@ -45,7 +47,9 @@ impl Position {
     pub(super) fn seek(&mut self, loader: &Loader, subject: &[u8]) {
         // After a reset `self.subject` is unchanged, but it must be searched for again. That counts
         // as a new lookup too.
-        if self.slots.is_empty() && self.stored.is_none() || self.subject != subject {
+        if self.slots.is_empty() && matches!(self.stored, Stored::Unknown)
+            || self.subject != subject
+        {
             loader.lookups.update(|count| count + 1);
             self.reset();
             subject.clone_into(&mut self.subject);
@@ -54,7 +58,7 @@ impl Position {
 
     pub(super) fn reset(&mut self) {
         self.slots.clear();
-        self.stored = None;
+        self.stored = Stored::Unknown;
     }
 
     /// The subject's slot in `layer`, which has `depth` layers above it. The caller must have asked
@@ -76,37 +80,42 @@ impl Position {
         self.slots[0] = slot;
     }
 
-    /// The subject's row. If it is not cached, this starts to load it.
-    pub(super) fn load(&mut self, loader: &Rc<Loader>, source: Source) -> Result<Stored, Pending> {
-        match self.known() {
-            Some(stored) => Ok(stored),
-            None => loader.block(source, &self.subject, 0).map(|block| self.search(block)),
+    /// The subject's posting list in the database, if it has one. If that is not known without a
+    /// wait, this starts to load it.
+    pub(super) fn load(
+        &mut self,
+        loader: &Rc<Loader>,
+        source: Source,
+    ) -> Result<Option<Value>, Pending> {
+        self.find(|subject| loader.find(source, Kind::Subjects, subject))
+    }
+
+    /// Like [`load`](Self::load), but consults only the cache, and loads nothing.
+    pub(super) fn cached(
+        &mut self,
+        loader: &Loader,
+        source: Source,
+    ) -> Result<Option<Value>, Pending> {
+        self.find(|subject| loader.find_cached(source, subject))
+    }
+
+    fn find(
+        &mut self,
+        search: impl FnOnce(&[u8]) -> Result<Option<Value>, Pending>,
+    ) -> Result<Option<Value>, Pending> {
+        match &self.stored {
+            Stored::Unknown => {}
+            Stored::Absent => return Ok(None),
+            Stored::At(block, range) => {
+                if let Some(block) = block.upgrade() {
+                    return Ok(Some(Value { block, range: range.clone() }));
+                }
+            }
         }
-    }
-
-    /// The subject's row, if it is cached.
-    pub(super) fn cached(&mut self, loader: &Loader, source: Source) -> Option<Stored> {
-        self.known().or_else(|| {
-            let block = loader.cache.borrow().block(source.version, &self.subject)?;
-            Some(self.search(block))
-        })
-    }
-
-    fn known(&self) -> Option<Stored> {
-        let (block, list) = self.stored.as_ref()?;
-        Some(Stored { block: block.upgrade()?, list: list.clone() })
-    }
-
-    fn search(&mut self, block: Arc<Block>) -> Stored {
-        let list = block.find(&self.subject);
-        self.stored = Some((Arc::downgrade(&block), list.clone()));
-        Stored { block, list }
-    }
-}
-
-impl Stored {
-    /// The encoded posting list, if the subject has one.
-    pub(super) fn list(&self) -> Option<&[u8]> {
-        Some(&self.block.bytes()[self.list.clone()?])
+        let found = search(&self.subject)?;
+        self.stored = found.as_ref().map_or(Stored::Absent, |Value { block, range }| {
+            Stored::At(Arc::downgrade(block), range.clone())
+        });
+        Ok(found)
     }
 }

@@ -2,7 +2,7 @@
 //! encoded form.
 //!
 //! The newest sequences are in the list itself, and are called its *tail*. Older sequences are in
-//! *pages*, which are database rows of their own. For each page, `firsts` has its first sequence
+//! *pages*, which are database entries of their own. For each page, `firsts` has its first sequence
 //! and `ends` has the number of sequences up to its end.
 //!
 //! ```text
@@ -38,7 +38,7 @@ pub(super) struct Packed<'a> {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Postings<'a> {
     pub(super) tail: Packed<'a>,
-    /// The first sequence of each page, which is also its key.
+    /// The first sequence of each page, which is part of its key.
     pub(super) firsts: Packed<'a>,
     /// For each page, the number of sequences up to its end.
     pub(super) ends: Packed<'a>,

@@ -1,13 +1,13 @@
 //! Reads of a durable subject index: lookups, ordered scans and the number of subjects.
 //!
 //! The index maps each subject to the sequences of its messages, and is a stack. At the bottom are
-//! the database's rows as of the last checkpoint, called the *base*. Above them are layers of
-//! changes in memory. A read returns `Pending` if it needs a row that is not cached.
+//! the database's sections as of the last checkpoint, called the *base*. Above them are layers of
+//! changes in memory. A read returns `Pending` if it needs a block that is not cached.
 //!
 //! - A lookup collects the subject's changes from the newest layer down, and applies them to the
 //!   subject's sequences in the base.
 //! - A scan merges the layers and the base in subject order. It skips *emptied* subjects, whose
-//!   messages have all been removed since the checkpoint. After a large purge there can be millions
+//!   messages have all been removed, but which a layer or a run still names. After a large purge there can be millions
 //!   in a row, so a scan yields after 4,096 and records the range that it found empty. The retry
 //!   jumps over that range.
 //! - The number of subjects is the base's number plus each layer's net change. A blind write does
@@ -19,14 +19,15 @@ use std::iter::Peekable;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use super::block::Block;
+use super::database::{Kind, page_key};
 use super::deltas::{Deltas, Iter};
 use super::key::Key;
 use super::loader::{Loader, Source};
 use super::overlay::{FrozenLayer, NONE};
-use super::position::{Position, Stored};
+use super::position::Position;
 use super::postings::Postings;
 use super::state::Layers;
+use super::table::Cursor;
 use super::view::{Changes, View};
 use crate::types::{Footprint, Pending, SubjectState, Visit, blocking, is_blocking};
 
@@ -34,7 +35,7 @@ use crate::types::{Footprint, Pending, SubjectState, Visit, blocking, is_blockin
 #[derive(Clone, Copy)]
 pub(super) struct Stack<'a> {
     pub(super) loader: &'a Rc<Loader>,
-    /// `None` if no rows on disk are visible.
+    /// `None` if the base is empty or hidden.
     pub(super) source: Option<Source>,
     /// The layers that a checkpoint has taken and that no longer change, oldest first.
     pub(super) frozen: &'a [FrozenLayer],
@@ -53,18 +54,6 @@ struct Scan<'a> {
     emptied: Option<(Key, usize)>,
 }
 
-/// Why a scan leaves a block, which is a run of consecutive subjects of the base.
-enum Exit {
-    /// The block has no more subjects, and the scan continues with the next block.
-    End,
-    /// The scan jumps ahead to its `position`.
-    Seek,
-    /// The visitor has ended the scan, or this was the last block.
-    Stop,
-}
-
-/// The blocks read ahead once a scan has crossed into the next one.
-const READ_AHEAD: usize = 32;
 /// The consecutive emptied subjects after which a scan yields.
 const EMPTIED_MAX: usize = 4096;
 /// How many ranges of emptied subjects are remembered.
@@ -120,11 +109,11 @@ impl<'a> Stack<'a> {
             // This layer removes every older sequence of the subject, so the lower layers and the
             // base need not be read.
             if delta.is_complete() {
-                return self.with_view(None, &changes[..count], read);
+                return self.with_view(subject, None, &changes[..count], read);
             }
         }
         let stored = self.source.map(|source| position.load(self.loader, source)).transpose()?;
-        self.with_view(stored.as_ref().and_then(Stored::list), &changes[..count], read)
+        self.with_view(subject, stored.flatten().as_deref(), &changes[..count], read)
     }
 
     /// The number of sequences of the subject at `position`, if that needs no read.
@@ -148,8 +137,8 @@ impl<'a> Stack<'a> {
         if below.is_none()
             && let Some(source) = self.source
         {
-            let stored = position.cached(self.loader, source)?;
-            below = stored.list().map(|list| Postings::parse(list).len());
+            let stored = position.cached(self.loader, source).ok()?;
+            below = stored.map(|list| Postings::parse(&list).len());
         }
         Some((below.unwrap_or(0) + added).saturating_sub(removed))
     }
@@ -168,11 +157,16 @@ impl<'a> Stack<'a> {
 
     fn with_view<T>(
         self,
+        subject: &[u8],
         base: Option<&[u8]>,
         changes: &[Changes<'_>],
         read: impl FnOnce(&View<'_>) -> T,
     ) -> T {
-        let page = |first| self.loader.page(self.source.ok_or(Pending::UNSPECIFIED)?, first);
+        let page = |first| {
+            let source = self.source.ok_or(Pending::UNSPECIFIED)?;
+            let page = self.loader.find(source, Kind::Pages, &page_key(subject, first))?;
+            page.ok_or_else(|| self.loader.on_missing(source, "a page"))
+        };
         read(&View { base: base.map(Postings::parse).unwrap_or_default(), changes, page: &page })
     }
 }
@@ -239,7 +233,7 @@ impl Layers {
             // The batch is done, but more subjects remain. No disk read is outstanding that would
             // wake the caller, so wake it ourselves.
             if !is_blocking() && self.uncounted() > 0 {
-                self.loader.wake(self.source.partition);
+                self.loader.wake(self.partition);
                 return Err(Pending::UNSPECIFIED);
             }
         }
@@ -310,87 +304,68 @@ impl<'a> Scan<'a> {
         state: &Layers,
         visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
     ) -> Result<(), Pending> {
-        let empty = Block::empty();
-        let mut exit = Exit::Seek;
+        let Stack { loader, source, .. } = self.stack;
+        let mut base = source.map(|source| loader.cursor(source)).transpose()?;
+        let mut changes = Vec::new();
+        self.skip_empty_range(state);
+        self.layers.extend(self.stack.layers().map(|it| it.iter_from(&self.position).peekable()));
+        // A scan that has passed some subjects is likely to pass many. Any other may need just one.
+        let mut passed = if self.emptied.is_some() { STEPS_MAX } else { 0 };
         loop {
-            let read_ahead = match exit {
-                Exit::Stop => return Ok(()),
-                Exit::End => READ_AHEAD,
-                Exit::Seek => self.seek(state),
+            if let (Some(source), Some(cursor)) = (source, &mut base) {
+                loader.seek(source, cursor, &self.position, passed >= STEPS_MAX)?;
+            }
+            let changed = self.layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0)).min();
+            // Take whichever sorts first: the base's next subject, or the next subject that a layer
+            // has changed.
+            let (subject, stored) = match (base.as_ref().and_then(Cursor::entry), changed) {
+                (Some((stored, list)), _) if changed.is_none_or(|next| stored <= next) => {
+                    (stored, Some(list))
+                }
+                (_, Some(changed)) => (changed, None),
+                (_, None) => return Ok(()),
             };
-            let load = |source| self.stack.loader.block(source, &self.position, read_ahead);
-            let block = self.stack.source.map(load).transpose()?;
-            exit = self.run_block(state, block.as_deref().unwrap_or(&empty), visit)?;
+            let is_complete = self.take_changes(subject, &mut changes);
+            // An empty list is a tombstone.
+            let stored = stored.filter(|list| !is_complete && !list.is_empty());
+            passed += 1;
+            let Some(found) =
+                self.stack.with_view(subject, stored, &changes, |view| view.state())?
+            else {
+                self.pass_emptied(state, subject)?;
+                continue;
+            };
+            self.emptied = None;
+            match visit(subject, found) {
+                Visit::Stop => return Ok(()),
+                Visit::Seek(target) if *target > *subject => {
+                    self.position = target;
+                    self.seek_layers();
+                    passed = 0;
+                }
+                Visit::Next | Visit::Seek(_) => self.move_past(subject),
+            }
         }
     }
 
-    /// Moves all layers to the scan's position, after skipping any range that is known to be empty.
-    /// Returns how many blocks to read ahead.
-    fn seek(&mut self, state: &Layers) -> usize {
+    /// Jumps over a range that is known to be empty, if the scan is in one. Returns whether it was.
+    fn skip_empty_range(&mut self, state: &Layers) -> bool {
         let ranges = state.empty_ranges.borrow();
         let position = &self.position[..];
         let known =
             ranges.iter().filter(|range| &*range.start <= position && position < &*range.end);
-        if let Some(range) = known.max_by_key(|range| &range.end) {
-            self.position = range.end.to_vec();
-            self.emptied.get_or_insert_with(|| (range.start.clone(), 0));
-        }
-        let layers = self.stack.layers().map(|layer| layer.iter_from(&self.position).peekable());
-        self.layers.clear();
-        self.layers.extend(layers);
-        // A run of emptied subjects can span many blocks. Any other scan may need just one block.
-        if self.emptied.is_some() { READ_AHEAD } else { 0 }
+        let Some(range) = known.max_by_key(|range| &range.end) else { return false };
+        self.position = range.end.to_vec();
+        self.emptied.get_or_insert_with(|| (range.start.clone(), 0));
+        true
     }
 
-    /// Visits the subjects in the range of `block`, merged with the subjects that the layers have
-    /// in that range.
-    fn run_block(
-        &mut self,
-        state: &Layers,
-        block: &Block,
-        visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
-    ) -> Result<Exit, Pending> {
-        let mut cursor = block.seek(&self.position);
-        let mut changes = Vec::new();
-        let mut skipped = 0;
-        loop {
-            let changed = self
-                .layers
-                .iter_mut()
-                .filter_map(|layer| layer.peek().map(|&(subject, _)| subject))
-                .min();
-            // Take whichever sorts first: the block's next subject, or the next subject that a
-            // layer has changed. A changed subject beyond the block's range waits for a later
-            // block.
-            let (subject, stored) = match (cursor.entry(), changed) {
-                (Some((stored, value)), changed) if changed.is_none_or(|next| stored <= next) => {
-                    (stored, Some(value))
-                }
-                (_, Some(changed)) if block.reaches(changed) => (changed, None),
-                _ => return Ok(self.leave(block)),
-            };
-            let is_complete = self.take_changes(subject, &mut changes);
-            // The visitor has asked to skip to a later subject, which the scan has yet to reach.
-            if subject < &self.position[..] {
-                skipped += 1;
-                if skipped == STEPS_MAX {
-                    return Ok(Exit::Seek);
-                }
-            } else {
-                skipped = 0;
-                let base = if is_complete { None } else { stored };
-                match self.stack.with_view(base, &changes, |view| view.state())? {
-                    Some(found) => match self.pass(subject, visit(subject, found)) {
-                        Some(exit) => return Ok(exit),
-                        None if !block.reaches(&self.position) => return Ok(Exit::Seek),
-                        None => {}
-                    },
-                    None if self.pass_emptied(state, subject)? => return Ok(Exit::Seek),
-                    None => {}
-                }
-            }
-            if stored.is_some() {
-                cursor.advance();
+    /// Moves all layers forward to the scan's position.
+    fn seek_layers(&mut self) {
+        let position = &self.position[..];
+        for (rest, layer) in self.layers.iter_mut().zip(self.stack.layers()) {
+            if (0..STEPS_MAX).all(|_| rest.next_if(|(subject, _)| *subject < position).is_some()) {
+                *rest = layer.iter_from(position).peekable();
             }
         }
     }
@@ -411,34 +386,20 @@ impl<'a> Scan<'a> {
         is_complete
     }
 
-    /// Moves past a visited subject as the visitor has asked. Returns an exit if the scan must end.
-    fn pass(&mut self, subject: &[u8], visit: Visit) -> Option<Exit> {
-        self.emptied = None;
-        match visit {
-            Visit::Stop => return Some(Exit::Stop),
-            Visit::Seek(target) if *target > *subject => self.position = target,
-            Visit::Next | Visit::Seek(_) => self.move_past(subject),
-        }
-        None
-    }
-
-    /// Moves past an emptied subject, and yields after too many in a row. Returns whether the scan
-    /// has entered a range that is known to be empty.
-    fn pass_emptied(&mut self, state: &Layers, subject: &[u8]) -> Result<bool, Pending> {
+    /// Moves past an emptied subject, and yields after too many in a row.
+    fn pass_emptied(&mut self, state: &Layers, subject: &[u8]) -> Result<(), Pending> {
         let (_, count) = self.emptied.get_or_insert_with(|| (self.position[..].into(), 0));
         *count += 1;
         let count = *count;
         self.move_past(subject);
         if count >= EMPTIED_MAX && !is_blocking() {
-            state.loader.wake(state.source.partition);
+            state.loader.wake(state.partition);
             return Err(Pending::UNSPECIFIED);
         }
-        let position = &self.position[..];
-        Ok(state
-            .empty_ranges
-            .borrow()
-            .iter()
-            .any(|range| &*range.start <= position && position < &*range.end))
+        if self.skip_empty_range(state) {
+            self.seek_layers();
+        }
+        Ok(())
     }
 
     fn move_past(&mut self, subject: &[u8]) {
@@ -446,14 +407,5 @@ impl<'a> Scan<'a> {
         self.position.extend_from_slice(subject);
         // The subject followed by a zero byte is the smallest key that sorts after the subject.
         self.position.push(0);
-    }
-
-    /// Moves to the start of the next block, unless the scan's position is beyond that already.
-    fn leave(&mut self, block: &Block) -> Exit {
-        let Some(high) = block.high() else { return Exit::Stop };
-        if *high > *self.position {
-            high.clone_into(&mut self.position);
-        }
-        Exit::End
     }
 }

@@ -4,16 +4,16 @@
 //! ```text
 //! top       changes since the last freeze; the only layer that is written to
 //! frozen    changes that a checkpoint is writing, or has failed to write
-//! base      the partition's rows in the database, as of the last finished checkpoint
+//! base      the partition's sections in the database, as of the last finished checkpoint
 //! ```
 //!
 //! A checkpoint calls `freeze`, which moves the top layer to the frozen layers. A worker thread
-//! merges those into the database, and `set_base` then drops them. A rollback drops the top and the
+//! writes those to the database, and `set_base` then drops them. A rollback drops the top and the
 //! frozen layers, which leaves the base.
 //!
 //! Each frozen state gets a random *stamp*. It is stored in the partition's checkpoint, and in the
-//! `Record` that describes the partition's rows in the database. After a restart, equal stamps
-//! prove that the rows belong to the checkpoint.
+//! `Record` that describes the partition's index in the database. After a restart, equal stamps
+//! prove that the index belongs to the checkpoint.
 //!
 //! Without a matching record, the index is rebuilt from the partition's messages. The *coverage*
 //! says how far the rebuild has come. With `Below(500)`, the index has the messages up to 499. It
@@ -28,18 +28,18 @@ use std::sync::Arc;
 
 use super::database::{Coverage, Record};
 use super::deltas::Deltas;
+use super::flush::Update;
 use super::key::Key;
 use super::loader::{Loader, Source};
 use super::overlay::{Change, FrozenLayer, Layer};
 use super::position::Position;
 use super::read::Stack;
 use super::sweep::Sweep;
-use super::writer::Update;
 use crate::types::{Footprint, PartitionId};
 
 /// A partition's index: the last checkpoint, and the layers of changes on top of it.
 pub(super) struct Layers {
-    /// Reads and caches the database's rows, for all indexes of the shard.
+    /// Reads and caches the database's blocks, for all indexes of the shard.
     pub(super) loader: Rc<Loader>,
     /// The memory of the top and frozen layers of all indexes of the shard.
     pub(super) overlay_bytes: Rc<Cell<usize>>,
@@ -51,10 +51,7 @@ pub(super) struct Layers {
     epoch: u64,
     /// The last checkpoint.
     pub(super) base: Record,
-    /// Identifies the base's rows in the database and in its cache.
-    pub(super) source: Source,
-    /// The number of the file from which the rows that are cached for `source` were read.
-    file_number: Option<u64>,
+    pub(super) partition: PartitionId,
     /// Oldest first.
     pub(super) frozen: Vec<FrozenLayer>,
     /// The coverage of the base with the frozen layers.
@@ -84,7 +81,7 @@ pub(super) struct Layers {
 
 /// The stamp of an empty index, which needs no record.
 pub(super) const STAMP_EMPTY: u64 = 0;
-/// The stamp of an index whose rows are gone. No record has it.
+/// The stamp of an index whose sections are gone. No record has it.
 const STAMP_LOST: u64 = 1;
 /// The largest top layer that `fold` merges into a frozen layer.
 const FOLD_BYTES_MAX: usize = 256 << 10;
@@ -108,8 +105,7 @@ impl Layers {
             seed,
             epoch: loader.epoch.get(),
             base,
-            source: loader.register(partition, base.generation),
-            file_number: loader.file_number(),
+            partition,
             frozen: Vec::new(),
             frozen_coverage: base.coverage,
             top: Layer::new(overlay_bytes, seed, false),
@@ -125,28 +121,19 @@ impl Layers {
         state
     }
 
-    /// False if the shard has discarded the database as unreadable, or has copied the database to
-    /// a new file, since the last `refresh`.
+    /// False if the shard has discarded the database as unreadable since the last `refresh`.
     pub(super) fn is_current(&self) -> bool {
-        self.epoch == self.loader.epoch.get() && self.file_number == self.loader.file_number()
+        self.epoch == self.loader.epoch.get()
     }
 
-    /// Starts a rebuild if the shard has discarded the database that held the base, and forgets the
-    /// cached rows of an earlier file.
+    /// Starts a rebuild if the shard has discarded the database that held the base.
     pub(super) fn refresh(&mut self) {
         if self.epoch != self.loader.epoch.get() {
             self.epoch = self.loader.epoch.get();
-            // An empty or already lost base had no rows in that database.
+            // An empty or already lost base had nothing in that database.
             if self.base.stamp > STAMP_LOST {
                 self.set_base(None);
             }
-        }
-        // Copying the database to a new file changes the bounds of the blocks, even for a partition
-        // that has not changed. Say the old block `c..e` stayed cached beside the new block `a..k`.
-        // A lookup of `g` would find `c..e` as the nearest block, see that it ends too early, and
-        // load `a..k` again, for ever.
-        if self.file_number != self.loader.file_number() {
-            self.renew_source();
         }
     }
 
@@ -163,7 +150,9 @@ impl Layers {
 
     /// The base, and the oldest `layer` frozen layers.
     pub(super) fn stack_below(&self, layer: usize) -> Stack<'_> {
-        let source = (self.base.subjects > 0).then_some(self.source);
+        let source =
+            Source { partition: self.partition, stamp: self.base.stamp, epoch: self.epoch };
+        let source = (self.base.subjects > 0).then_some(source);
         Stack::below(&self.loader, source, &self.frozen[..layer])
     }
 
@@ -208,7 +197,7 @@ impl Layers {
     }
 
     /// Empties the index, with a new top layer that hides the frozen layers and the base. The list
-    /// of securely erased subjects stays, because the database's file may still have their names.
+    /// of securely erased subjects stays, because the database's files may still have their names.
     pub(super) fn clear(&mut self, coverage: Coverage) {
         let erased = std::mem::take(&mut self.top.erased);
         self.replace_top(true);
@@ -216,7 +205,7 @@ impl Layers {
         self.coverage = coverage;
         // Have the store poll the partition, which runs the rebuild.
         if coverage != Coverage::Complete {
-            self.loader.wake(self.source.partition);
+            self.loader.wake(self.partition);
         }
     }
 
@@ -228,7 +217,7 @@ impl Layers {
         self.frozen_coverage = self.base.coverage;
         match self.coverage {
             Coverage::Complete => {}
-            Coverage::Below(_) => self.loader.wake(self.source.partition),
+            Coverage::Below(_) => self.loader.wake(self.partition),
             Coverage::Unknown => self.clear(Coverage::Below(0)),
         }
     }
@@ -290,11 +279,12 @@ impl Layers {
     /// What a checkpoint has to write for the frozen layers.
     pub(super) fn update(&self, stamp: u64) -> Update {
         let visible = self.stack_below(self.frozen.len()).frozen;
+        let clears = self.base.stamp <= STAMP_LOST || visible.iter().any(|layer| layer.clears);
         Update {
-            partition: self.source.partition.0,
+            partition: self.partition.0,
             stamp,
             coverage: self.frozen_coverage,
-            clears: self.base.stamp <= STAMP_LOST || visible.iter().any(|layer| layer.clears),
+            parent: if clears { STAMP_EMPTY } else { self.base.stamp },
             layers: visible.iter().map(|layer| layer.deltas.clone()).collect(),
             erased: self.frozen.iter().flat_map(|layer| &layer.erased).cloned().collect(),
         }
@@ -305,7 +295,6 @@ impl Layers {
     pub(super) fn set_base(&mut self, record: Option<Record>) {
         self.drop_frozen();
         self.base = record.unwrap_or_else(lost_record);
-        self.renew_source();
         if record.is_none() {
             self.rollback();
         }
@@ -330,28 +319,13 @@ impl Layers {
             self.loader.free(layer.into_garbage());
         }
     }
-
-    /// Gives the base's rows a new version, so that no row that is cached or being read matches.
-    fn renew_source(&mut self) {
-        self.invalidate_cache();
-        self.source = self.loader.register(self.source.partition, self.base.generation);
-        self.file_number = self.loader.file_number();
-    }
-
-    fn invalidate_cache(&self) {
-        let rows = self.loader.cache.borrow_mut().invalidate(self.source.version);
-        if let Some(rows) = rows {
-            self.loader.free(rows);
-        }
-    }
 }
 
 impl Drop for Layers {
     fn drop(&mut self) {
         self.drop_frozen();
         self.replace_top(false);
-        self.invalidate_cache();
-        self.loader.partitions.borrow_mut().remove(&self.source.partition);
+        self.loader.partitions.borrow_mut().remove(&self.partition);
     }
 }
 

@@ -20,17 +20,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ringmesh_ring::Time;
 
-use super::database::{Record, Snapshot, parse_file_name};
+use super::database::{Record, Snapshot};
 use super::durable::{DurableIndex, Frozen};
 use super::loader::Loader;
+use super::merge::Merge;
+use super::run::remove_files;
 use super::state::{Layers, STAMP_EMPTY};
-use super::writer::{Writer, Written};
-use crate::error::{Error, Result};
+use super::writer::{Counters, Writer, Written, with_slack};
 use crate::frame::Codec;
-use crate::io::{Fs, Io, Queue};
+use crate::io::{Io, Queue};
 use crate::options::Options;
 use crate::types::PartitionId;
 
@@ -46,10 +48,14 @@ struct Shared {
     random: RefCell<fastrand::Rng>,
     overlay_bytes: Rc<Cell<usize>>,
     overlay_bytes_max: usize,
-    /// The number of the next new file.
-    next_file: Cell<u64>,
+    counters: Arc<Counters>,
+    /// The merges that the next checkpoint continues.
+    merges: RefCell<Vec<Merge>>,
+    /// The free bytes of the disk, and how many of them the database must leave.
+    free_bytes: Cell<u64>,
+    kept_bytes: Cell<u64>,
     /// The partitions that have a record which no index uses, for example because they were
-    /// removed. The next checkpoint drops their rows.
+    /// removed. The next checkpoint drops their sections.
     unclaimed: RefCell<BTreeSet<u64>>,
     in_flight: RefCell<Option<InFlight>>,
     /// See [`SubjectStore::request_copy`].
@@ -69,7 +75,7 @@ struct InFlight {
 
 impl SubjectStore {
     /// Opens the database in `directory`, which must exist, at the `root` of the last checkpoint.
-    /// It blocks, and reads a few pages. If that fails, all indexes are rebuilt.
+    /// It blocks, and reads a footer of each run. If that fails, all indexes are rebuilt.
     pub(crate) fn open(
         io: &Io,
         codec: &Codec,
@@ -77,29 +83,32 @@ impl SubjectStore {
         directory: &Path,
         root: &[u8],
     ) -> Self {
-        let opened = (!root.is_empty()).then(|| Snapshot::open(io.fs(), directory, codec, root));
-        let snapshot = opened.and_then(|opened| {
-            opened.inspect_err(|error| tracing::warn!("Rebuilding the subject index: {error}")).ok()
-        });
-        let current = snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
-        if let Err(error) = remove_files(io.fs(), directory, |number| Some(number) != current) {
+        let opened = Snapshot::open(io.fs(), directory, codec, root)
+            .inspect_err(|error| tracing::warn!("Rebuilding the subject index: {error}"));
+        let was_unreadable = opened.is_err();
+        let snapshot = opened.unwrap_or_default();
+        if let Err(error) = remove_files(io.fs(), directory, |number| !snapshot.has_run(number)) {
             tracing::warn!("An unused file stays: {error}");
         }
-        let unclaimed =
-            snapshot.iter().flat_map(|snapshot| snapshot.records.keys().copied()).collect();
+        let unclaimed = snapshot.chains.keys().copied().collect();
+        let last_run = snapshot.runs.iter().map(|run| run.name.number).max().unwrap_or(0);
+        let counters = Counters { next_run: AtomicU64::new(last_run + 1), ..Counters::default() };
         // A seed may repeat across shards and restarts, but stamps and file ids should not.
         let salt =
             crc32c::crc32c_append(crc32c::crc32c(root), directory.as_os_str().as_encoded_bytes());
         let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
         Self(Rc::new(Shared {
-            was_unreadable: !root.is_empty() && snapshot.is_none(),
-            loader: Loader::new(io.clone(), bytes(options.cache_bytes), snapshot.map(Arc::new)),
+            was_unreadable,
+            loader: Loader::new(io.clone(), bytes(options.cache_bytes), snapshot),
             directory: directory.to_owned(),
             codec: codec.clone(),
             random: RefCell::new(fastrand::Rng::with_seed(options.seed ^ u64::from(salt) << 32)),
             overlay_bytes: Rc::default(),
             overlay_bytes_max: bytes(options.subject_overlay_bytes),
-            next_file: Cell::new(current.map_or(1, |number| number + 1)),
+            counters: Arc::new(counters),
+            merges: RefCell::default(),
+            free_bytes: Cell::new(0),
+            kept_bytes: Cell::new(0),
             unclaimed: RefCell::new(unclaimed),
             in_flight: RefCell::default(),
             is_copy_requested: Cell::new(false),
@@ -109,11 +118,11 @@ impl SubjectStore {
     /// The index of a partition whose last checkpoint has `stamp`. A new partition has the stamp 0.
     /// If the database does not have that state, the index is rebuilt.
     ///
-    /// The first checkpoint drops the rows of all partitions that have no index by then.
+    /// The first checkpoint drops the sections of all partitions that have no index by then.
     pub(crate) fn index(&self, partition: PartitionId, stamp: u64) -> DurableIndex {
         let record = self.record(partition, stamp);
-        // Keep the partition's rows only if the index builds on them. An index that is empty or
-        // must be rebuilt leaves any old rows to be dropped.
+        // Keep the partition's sections only if the index builds on them. An index that is empty or
+        // must be rebuilt leaves any old sections to be dropped.
         if record.is_some() && stamp != STAMP_EMPTY {
             self.0.unclaimed.borrow_mut().remove(&partition.0);
         }
@@ -142,40 +151,72 @@ impl SubjectStore {
         self.0.overlay_bytes.get() >= self.0.overlay_bytes_max / 4 * 3
     }
 
-    /// Whether a checkpoint has work even if no partition has changed: the database holds the rows
-    /// of a removed partition or an erased subject, or is encrypted with an old key. None of this
-    /// is urgent.
+    /// Whether a checkpoint has work even if no partition has changed: the database holds a removed
+    /// partition or an erased subject, is encrypted with an old key, or has a run to save or to
+    /// finish. None of this is urgent.
     pub(crate) fn has_garbage(&self) -> bool {
-        self.0.loader.snapshot.borrow().as_ref().is_some_and(|snapshot| {
-            self.0
-                .unclaimed
-                .borrow()
-                .iter()
-                .any(|partition| snapshot.records.contains_key(partition))
-                || snapshot.root.erasure_age > 0
-                || snapshot.root.fingerprint != self.0.codec.fingerprint()
-        })
+        let snapshot = self.0.loader.snapshot.borrow();
+        self.0.unclaimed.borrow().iter().any(|partition| snapshot.chains.contains_key(partition))
+            || snapshot.erasure_age > 0
+            || snapshot.sizes.unsaved > 0
+            || snapshot.is_outdated(&self.0.codec)
+            || !self.0.merges.borrow().is_empty()
     }
 
-    /// Asks for the live rows to be copied to a new file. After a partition is removed, its
-    /// subjects are still readable in dead rows and free pages. The larger the database, the more
-    /// checkpoints may pass before the copy.
+    /// Whether a checkpoint could save the unsaved runs, or continue a merge. That frees memory or
+    /// space, so a pause should be used for it.
+    pub(crate) fn can_catch_up(&self) -> bool {
+        let unsaved = self.0.loader.snapshot.borrow().sizes.unsaved;
+        let room = self.0.free_bytes.get().saturating_sub(self.0.kept_bytes.get());
+        (unsaved > 0 && room >= 2 * with_slack(unsaved)) || !self.0.merges.borrow().is_empty()
+    }
+
+    /// Whether the last checkpoint has found no room for some changes.
+    pub(crate) fn has_unsaved(&self) -> bool {
+        self.0.loader.snapshot.borrow().sizes.unsaved > 0
+    }
+
+    /// The free space that the database needs beyond its files, so that all messages can be removed.
+    ///
+    /// Removals add tombstones, and only a merge of all runs frees space. The more tombstones there
+    /// are, the less that merge writes, so both together take about the size of the live entries.
+    /// What a merge has written so far is no longer free, and must not count twice.
+    pub(crate) fn margin_bytes(&self) -> u64 {
+        let sizes = self.0.loader.snapshot.borrow().sizes;
+        // An entry takes about a sixth of its memory in a run, and as much again in the margin.
+        let unwritten = sizes.unsaved + self.0.overlay_bytes.get() as u64 / 3;
+        let merging = self.0.counters.merging_bytes.load(Ordering::Relaxed);
+        (sizes.merged + sizes.merged / 8 + unwritten).saturating_sub(merging)
+    }
+
+    /// Reports the free bytes of the disk, and how many of them the WAL and the manifest need.
+    pub(crate) fn set_free_space(&self, free_bytes: u64, kept_bytes: u64) {
+        self.0.free_bytes.set(free_bytes);
+        self.0.kept_bytes.set(kept_bytes);
+    }
+
+    /// While the disk is slow, all reads are left to worker threads.
+    pub(crate) fn set_disk_slow(&self, is_slow: bool) {
+        self.0.loader.is_disk_slow.set(is_slow);
+    }
+
+    /// Asks for all runs to be merged. After a partition is removed, its subjects are still
+    /// readable in its dead sections. The larger the database, the more checkpoints may pass before
+    /// the merge.
     pub(crate) fn request_copy(&self) {
         self.0.is_copy_requested.set(true);
     }
 
     /// Whether the database was written with a different encryption key than the current key.
     pub(crate) fn is_outdated(&self) -> bool {
-        let snapshot = self.0.loader.snapshot.borrow();
-        snapshot
-            .as_ref()
-            .is_some_and(|snapshot| snapshot.root.fingerprint != self.0.codec.fingerprint())
+        self.0.loader.snapshot.borrow().is_outdated(&self.0.codec)
     }
 
-    /// Whether the overlays exceed their budget, so that writers and rebuilds must pause. The end
-    /// of the next checkpoint then wakes all partitions.
+    /// Whether the overlays or the unsaved runs exceed their budget, so that writers and rebuilds
+    /// must pause. The end of the next checkpoint then wakes all partitions.
     pub(crate) fn is_congested(&self) -> bool {
         self.0.overlay_bytes.get() >= self.0.overlay_bytes_max
+            || self.0.loader.snapshot.borrow().sizes.unsaved >= self.0.overlay_bytes_max as u64
     }
 
     /// How often the database was given up as unreadable, which rebuilds all indexes.
@@ -188,9 +229,10 @@ impl SubjectStore {
         self.0.loader.lookups.get()
     }
 
-    /// The estimated memory of the overlays and the cache.
+    /// The estimated memory of the overlays, the unsaved runs and the cache.
     pub(crate) fn memory_bytes(&self) -> u64 {
         (self.0.overlay_bytes.get() + self.0.loader.cache.borrow().bytes()) as u64
+            + self.0.loader.snapshot.borrow().sizes.unsaved
     }
 
     /// Prepares the `Writer` of a checkpoint. The previous checkpoint must have ended, finished or
@@ -205,17 +247,16 @@ impl SubjectStore {
             directory: self.0.directory.clone(),
             codec: self.0.codec.clone(),
             snapshot: self.0.loader.snapshot.borrow().clone(),
-            new_file_number: self.0.next_file.get(),
-            new_file_id: self.random(),
+            merges: self.0.merges.take(),
+            counters: self.0.counters.clone(),
+            random: fastrand::Rng::with_seed(self.random()),
+            overlay_bytes_max: self.0.overlay_bytes_max as u64,
+            kept_bytes: self.0.kept_bytes.get(),
             dropped: unclaimed.clone(),
             updates: Vec::new(),
             drops_erased: is_copy_requested,
         };
         frozen.retain(|frozen| add_update(&mut writer, frozen));
-        let records = writer.snapshot.as_ref().map(|snapshot| &snapshot.records);
-        writer
-            .dropped
-            .retain(|partition| records.is_some_and(|records| records.contains_key(partition)));
         let epoch = self.0.loader.epoch.get();
         self.0.in_flight.replace(Some(InFlight { epoch, frozen, unclaimed, is_copy_requested }));
         writer
@@ -229,32 +270,31 @@ impl SubjectStore {
         if self.is_congested() {
             loader.wake_all();
         }
-        if let Some(error) = &written.corruption
+        if let Some(error) = &written.failure
             && epoch == loader.epoch.get()
         {
             loader.discard(error);
         }
-        let new = written.snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
-        // A writer that met corruption may have left a half-written new file. Its number counts as
-        // used too, so that `retire` removes that file.
-        let has_new_file = new == Some(self.0.next_file.get()) || written.corruption.is_some();
-        self.0.next_file.update(|number| number + u64::from(has_new_file));
-        // If the database was discarded as unreadable meanwhile, this checkpoint has built on it,
-        // and so its result is closed instead of being used.
-        let old = if epoch == loader.epoch.get() {
-            loader.snapshot.replace(written.snapshot)
+        // If the database was discarded meanwhile, this checkpoint has built on it, and so its
+        // result is closed instead of being used.
+        if epoch == loader.epoch.get() {
+            self.0.merges.replace(written.merges);
+            self.retire(loader.replace_snapshot(written.snapshot));
         } else {
-            written.snapshot
-        };
-        self.retire(old, has_new_file);
+            self.0.counters.merging_bytes.store(0, Ordering::Relaxed);
+            self.retire((written.snapshot, written.merges));
+        }
         self.0.unclaimed.borrow_mut().retain(|partition| !unclaimed.contains(partition));
         for Frozen { state, freezes, stamp } in frozen {
             let mut state = state.borrow_mut();
             state.refresh();
-            let record = self.record(state.source.partition, stamp);
+            let record = self.record(state.partition, stamp);
             // A rollback or another freeze changes `freezes`. The checkpoint has then written
             // outdated changes, and `None` makes the index rebuild.
             let is_intact = state.freezes == freezes;
+            if !is_intact {
+                self.release(state.partition, stamp);
+            }
             state.set_base(if is_intact { record } else { None });
         }
     }
@@ -269,9 +309,11 @@ impl SubjectStore {
     }
 
     /// Called when a partition's index is no longer used, so that the next checkpoint drops its
-    /// rows.
-    pub(super) fn release(&self, partition: PartitionId) {
-        self.0.unclaimed.borrow_mut().insert(partition.0);
+    /// sections. If they do not have the index's `stamp`, they belong to a successor with its id.
+    pub(super) fn release(&self, partition: PartitionId, stamp: u64) {
+        if stamp != STAMP_EMPTY && self.record(partition, stamp).is_some() {
+            self.0.unclaimed.borrow_mut().insert(partition.0);
+        }
     }
 
     fn record(&self, partition: PartitionId, stamp: u64) -> Option<Record> {
@@ -279,30 +321,24 @@ impl SubjectStore {
             return Some(Record::default());
         }
         let snapshot = self.0.loader.snapshot.borrow();
-        snapshot.as_ref()?.records.get(&partition.0).copied().filter(|record| record.stamp == stamp)
+        Some(snapshot.chains.get(&partition.0)?.record()).filter(|record| record.stamp == stamp)
     }
 
-    /// Closes `old`, a replaced read-only view of the database, on a worker thread. Also removes
-    /// the files that are no longer in use.
-    fn retire(&self, old: Option<Arc<Snapshot>>, has_new_file: bool) {
-        let number = |snapshot: &Option<Arc<Snapshot>>| {
-            snapshot.as_ref().map(|snapshot| snapshot.root.file_number)
-        };
-        let current = number(&self.0.loader.snapshot.borrow());
-        let is_replaced = has_new_file || number(&old) != current;
-        let next = self.0.next_file.get();
-        // No file is obsolete, and dropping `old` here closes nothing, because it is absent or has
-        // other references. So no worker is needed.
-        if !is_replaced && old.as_ref().is_none_or(|old| Arc::strong_count(old) > 1) {
+    /// Drops `old` on a worker thread, and removes the files that are no longer in use.
+    fn retire(&self, old: impl Send + 'static) {
+        let snapshot = self.0.loader.snapshot.borrow();
+        let runs = snapshot.runs.iter().map(|run| run.name.number);
+        let merges = self.0.merges.borrow();
+        let used: Vec<_> = runs.chain(merges.iter().map(|it| it.output.name.number)).collect();
+        let next = self.0.counters.next_run.load(Ordering::Relaxed);
+        // The database has never had a run.
+        if next == 1 {
             return;
         }
         let directory = self.0.directory.clone();
         self.0.loader.io.spawn(Queue::Long, move |fs| {
             drop(old);
-            if is_replaced {
-                remove_files(fs, &directory, |number| number < next && Some(number) != current)?;
-            }
-            Ok(())
+            remove_files(fs, &directory, |number| number < next && !used.contains(&number))
         });
     }
 }
@@ -321,17 +357,11 @@ fn add_update(writer: &mut Writer, frozen: &Frozen) -> bool {
     if is_intact && frozen.stamp != STAMP_EMPTY {
         writer.updates.push(update);
     } else {
-        // The index is empty or `frozen` is outdated, so drop the partition's rows instead of
-        // updating them. If those rows may name a securely erased subject, the file must also be
-        // copied, because dropped rows stay readable in it.
+        // The index is empty or `frozen` is outdated, so drop the partition's sections instead of
+        // adding one. If they may name a securely erased subject, all runs must also be merged,
+        // because dead sections stay readable.
         writer.drops_erased |= !update.erased.is_empty() && state.base.stamp != STAMP_EMPTY;
         writer.dropped.insert(update.partition);
     }
     true
-}
-
-fn remove_files(fs: &Fs, directory: &Path, is_obsolete: impl Fn(u64) -> bool) -> Result<(), Error> {
-    let names = fs.list(directory)?;
-    let mut obsolete = names.iter().filter(|name| parse_file_name(name).is_some_and(&is_obsolete));
-    obsolete.try_for_each(|name| fs.remove(&directory.join(name)))
 }

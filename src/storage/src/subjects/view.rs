@@ -10,8 +10,7 @@
 //! candidate for "next from 0" is 3, which is removed. Its rank is 0, so the answer is the live
 //! sequence with rank 0, which is 9.
 
-use std::sync::Arc;
-
+use super::block::Value;
 use super::postings::{Packed, Postings, partition_point};
 use super::sequences::Sequences;
 use crate::types::{Pending, SubjectState};
@@ -21,7 +20,7 @@ pub(super) struct View<'a> {
     /// The added and the removed sequences of each layer, newest first.
     pub(super) changes: &'a [Changes<'a>],
     /// Reads the page of `base` that begins with a sequence.
-    pub(super) page: &'a dyn Fn(u64) -> Result<Arc<[u8]>, Pending>,
+    pub(super) page: &'a dyn Fn(u64) -> Result<Value, Pending>,
 }
 
 pub(super) type Changes<'a> = (&'a Sequences, &'a Sequences);

@@ -1,30 +1,31 @@
 //! Writes a checkpoint's changes to the subject database. This runs on a worker thread.
 //!
-//! Normally the changes are merged into the existing file. From time to time, the writer also
-//! copies the live rows to a new file, and abandons the old file. A copy:
+//! The changes become a new run. The writer then merges the newest runs if they have grown to three
+//! times the run before them, so that a lookup has few runs to search. It merges all runs in order
+//! to:
 //!
-//! - drops the rows of partitions that were cleared or removed, and so returns their space;
-//! - encrypts the rows with the current key, after a key rotation;
-//! - destroys the free pages that may still hold the name of an erased subject.
+//! - return space, once there is more garbage than live entries;
+//! - encrypt them with the current key, after a key rotation;
+//! - destroy the name of an erased subject.
 //!
-//! A copy is expensive, so after an erasure it waits one checkpoint for every 16 MiB of live rows.
-//! With 40 MiB, the copy happens at the third checkpoint, counting the checkpoint that has the
-//! erasure.
+//! That is expensive, so after an erasure it waits one checkpoint for every 16 MiB of live entries.
+//! With 40 MiB, it begins at the third checkpoint, counting the checkpoint that has the erasure.
 //!
-//! The keys of a partition's rows start with its generation, so a new generation drops all its rows
-//! at once.
+//! A full disk never fails the writer, because only a checkpoint can free space. A merge waits for
+//! room, and a run that does not fit stays in memory, unsaved. The store's margin makes that rare.
+//! If unsaved runs outgrow their budget, the writer gives up the whole database. That frees its
+//! files, and the indexes are rebuilt without their garbage.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::block::Builder;
-use super::cache::{Address, Row};
-use super::database::{Coverage, Record, Snapshot, Transaction, encode, file_path, page_key};
-use super::deltas::Deltas;
-use super::key::Key;
-use super::merge::Rows;
-use super::postings::Postings;
+use super::database::{Kind, Sizes, Snapshot};
+use super::flush::Update;
+use super::merge::Merge;
+use super::run::{Output, Reader, Run, remove_files};
+use super::table;
 use crate::error::{Error, Result};
 use crate::frame::Codec;
 use crate::io::Fs;
@@ -33,176 +34,290 @@ use crate::io::Fs;
 pub(crate) struct Writer {
     pub(super) directory: PathBuf,
     pub(super) codec: Codec,
-    pub(super) snapshot: Option<Arc<Snapshot>>,
-    /// The number and id that a new file gets.
-    pub(super) new_file_number: u64,
-    pub(super) new_file_id: u64,
-    /// The partitions whose rows are to be dropped, before the updates.
+    pub(super) snapshot: Arc<Snapshot>,
+    /// The unfinished merges. Each has newer inputs than the merge before it.
+    pub(super) merges: Vec<Merge>,
+    pub(super) counters: Arc<Counters>,
+    /// The source of file ids.
+    pub(super) random: fastrand::Rng,
+    /// The budget of the overlays. It also limits the unsaved runs, and scales the work on merges.
+    pub(super) overlay_bytes_max: u64,
+    /// The free space that the database must leave to the WAL and the manifest.
+    pub(super) kept_bytes: u64,
+    /// The partitions whose sections are to be dropped, before the updates.
     pub(super) dropped: BTreeSet<u64>,
     pub(super) updates: Vec<Update>,
-    /// The old file holds subjects that must be destroyed, although no update says so: a partition
-    /// was removed, or a message was erased from a partition that is now empty.
+    /// Dead sections hold subjects that must be destroyed: a partition was removed, or a message
+    /// was erased from a partition that is now empty.
     pub(super) drops_erased: bool,
 }
 
-/// The changes to one partition.
-pub(super) struct Update {
-    pub(super) partition: u64,
-    /// A random number that the partition's own checkpoint stores too. After a restart, equal
-    /// stamps show that the two belong together.
-    pub(super) stamp: u64,
-    /// Whether the index has all messages, or how far its rebuild has come.
-    pub(super) coverage: Coverage,
-    /// The partition's existing rows are dropped before the layers are applied.
-    pub(super) clears: bool,
-    /// The added and removed sequences of each subject, in layers with the oldest first.
-    pub(super) layers: Vec<Arc<Deltas>>,
-    /// The subjects from which a message was securely erased.
-    pub(super) erased: Vec<Key>,
+/// What the shard learns from a writer even if its checkpoint has not ended, or has failed.
+#[derive(Default)]
+pub(super) struct Counters {
+    /// The number of the next new run.
+    pub(super) next_run: AtomicU64,
+    /// The size of the outputs of the unfinished merges.
+    pub(super) merging_bytes: AtomicU64,
 }
 
 /// The new state of the database. It is durable, but has no effect until its root is in the
 /// manifest.
 pub(crate) struct Written {
     root: Vec<u8>,
-    pub(super) snapshot: Option<Arc<Snapshot>>,
-    /// Set if the database was found corrupt, and must be discarded. The checkpoint is valid
-    /// without it.
-    pub(super) corruption: Option<Error>,
+    pub(super) snapshot: Snapshot,
+    pub(super) merges: Vec<Merge>,
+    /// Why the database must be discarded. The checkpoint is valid without it.
+    pub(super) failure: Option<Error>,
 }
 
-/// The size of a record, as far as it matters for the decision to copy.
-const RECORD_BYTES: u64 = 64;
-/// A file this many times larger than its live rows is copied. Half-full pages and the two previous
-/// commits can account for a factor of six without any garbage.
-const AMPLIFICATION_MAX: u64 = 8;
-const SLACK_BYTES: u64 = 1 << 20;
-/// After an erasure, the copy waits one checkpoint for each this many bytes of live rows. That
-/// bounds the average amount of copying per checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Medium {
+    Disk,
+    Memory,
+}
+
+/// A run is merged with all newer runs once they are this many times as large. Four runs of one
+/// size thus become one, and ten times the subjects cost each subject less than two more writes.
+const GROWTH: u64 = 3;
+/// Runs and garbage are small if they take less than the overlays' budget divided by this: 64 KiB.
+/// Small runs are merged at once, and a little garbage is no reason to merge.
+const SMALL_FRACTION: u64 = 1024;
+/// For each byte that it adds or has to save, a checkpoint may merge this many, so that merges keep up.
+const MERGED_PER_ADDED: u64 = 16;
+/// A merge reports its size after this many bytes of entries.
+const STEP_BYTES: u64 = 256 << 10;
+/// After an erasure, the merge waits one checkpoint for each this many bytes of live entries. That
+/// bounds the average amount of merging per checkpoint.
 const ERASURE_BYTES: u64 = 16 << 20;
 
 impl Writer {
     /// Writes and syncs the changes. After an error the previous root is still valid.
-    pub(crate) fn run(self, fs: &Fs) -> Result<Written> {
-        match self.write(fs) {
+    pub(crate) fn run(mut self, fs: &Fs) -> Result<Written> {
+        let mut result = self.write(fs, Medium::Disk);
+        if result.as_ref().is_err_and(Error::is_disk_full) {
+            self.merges.clear();
+            result = self.write(fs, Medium::Memory);
+        }
+        self.report_merges();
+        match result {
             Ok(snapshot) => {
-                let root =
-                    snapshot.as_ref().map(|snapshot| encode(&snapshot.root)).unwrap_or_default();
-                Ok(Written { root, snapshot, corruption: None })
+                Ok(Written { root: snapshot.root(), snapshot, merges: self.merges, failure: None })
             }
-            // The index can be rebuilt from the messages, so its corruption must not fail the
-            // checkpoint.
-            Err(error @ Error::Corruption { .. }) => {
-                Ok(Written { root: Vec::new(), snapshot: None, corruption: Some(error) })
-            }
-            Err(error) => {
-                fs.discard(&file_path(&self.directory, self.new_file_number));
-                Err(error)
-            }
+            // The index can be rebuilt from the messages, so it must not fail the checkpoint.
+            Err(error @ (Error::Corruption { .. } | Error::DiskFull { .. })) => Ok(Written {
+                root: Vec::new(),
+                snapshot: Snapshot::default(),
+                merges: Vec::new(),
+                failure: Some(error),
+            }),
+            Err(error) => Err(error),
         }
     }
 
-    fn write(&self, fs: &Fs) -> Result<Option<Arc<Snapshot>>> {
-        // If all partitions of the old file are dropped, the file is not needed at all.
-        let is_kept = |partition| !self.dropped.contains(partition);
-        let old = self.snapshot.as_ref().filter(|snapshot| snapshot.records.keys().any(is_kept));
-        let new = match old {
-            None if self.updates.is_empty() => return Ok(None),
-            None => self.create(fs)?.commit(|transaction| self.apply(transaction))?,
-            // The encryption key has changed, so copy all rows to a file with the new key.
-            Some(old) if old.root.fingerprint != self.codec.fingerprint() => {
-                self.create(fs)?.commit(|transaction| {
-                    copy(old, transaction).and_then(|()| self.apply(transaction))
-                })?
-            }
-            // Nothing has changed, and no erasure is counting checkpoints until its copy.
-            Some(old) if self.is_empty() && old.root.erasure_age == 0 => {
-                return Ok(Some(old.clone()));
-            }
-            Some(old) => self.compact(
-                fs,
-                old.begin(&self.codec)?.commit(|transaction| self.apply(transaction))?,
-            )?,
-        };
-        new.file().sync()?;
-        Ok(Some(Arc::new(new)))
-    }
-
-    fn is_empty(&self) -> bool {
-        self.updates.is_empty() && self.dropped.is_empty() && !self.drops_erased
-    }
-
-    fn create(&self, fs: &Fs) -> Result<Transaction> {
-        let new_file = (self.new_file_number, self.new_file_id);
-        Transaction::create(fs, &self.directory, &self.codec, new_file)
-    }
-
-    fn apply(&self, transaction: &mut Transaction) -> Result<()> {
-        let mut has_erased = self.drops_erased;
-        for partition in &self.dropped {
-            let Some(record) = transaction.records.get(partition) else { continue };
-            transaction.root.garbage_bytes += record.bytes;
-            transaction.set_record(*partition, None)?;
+    fn write(&mut self, fs: &Fs, medium: Medium) -> Result<Snapshot> {
+        let mut snapshot = Snapshot::clone(&self.snapshot);
+        // The runs that the merges were reading are gone if the database has been discarded.
+        self.merges.retain(|merge| snapshot.has_run(merge.inputs[0]));
+        // A failed attempt leaves files, whose space this attempt may need.
+        self.remove_unused_files(fs)?;
+        let added_bytes = self.add_run(fs, &mut snapshot, medium)?;
+        self.drop_dead_runs(&mut snapshot);
+        self.note_erasures(&mut snapshot)?;
+        let new_bytes = added_bytes + snapshot.sizes.unsaved;
+        let mut budget = self.overlay_bytes_max / 2 + MERGED_PER_ADDED * new_bytes;
+        if self.must_destroy(&snapshot) {
+            // The erasure from a small index is complete with its checkpoint.
+            budget += 4 * ERASURE_BYTES;
         }
+        self.merge(fs, &mut snapshot, medium, budget)?;
+        let Sizes { unsaved, garbage, .. } = snapshot.sizes;
+        // Without garbage, a rebuild would need the same space again. The unsaved runs then come
+        // from a rebuild or from publishes, both of which pause.
+        if unsaved >= self.overlay_bytes_max && garbage >= self.overlay_bytes_max / 4 {
+            return Err(Error::DiskFull { path: self.directory.clone() });
+        }
+        let new = snapshot.runs.iter().filter(|run| !self.snapshot.has_run(run.name.number));
+        let files: Vec<_> = new.filter_map(|run| run.file()).collect();
+        files.iter().try_for_each(|file| file.sync())?;
+        if !files.is_empty() {
+            fs.sync_directory(&self.directory)?;
+        }
+        Ok(snapshot)
+    }
+
+    /// Removes the files that neither the last checkpoint nor a merge has.
+    fn remove_unused_files(&self, fs: &Fs) -> Result<()> {
+        remove_files(fs, &self.directory, |number| {
+            !self.snapshot.has_run(number)
+                && self.merges.iter().all(|merge| merge.output.name.number != number)
+        })
+    }
+
+    /// Applies the changes, and returns the size of their entries.
+    fn add_run(&mut self, fs: &Fs, snapshot: &mut Snapshot, medium: Medium) -> Result<u64> {
+        snapshot.chains.retain(|partition, _| !self.dropped.contains(partition));
+        let mut stamps = snapshot.stamps();
+        let mut added_bytes = 0;
+        if !self.updates.is_empty() {
+            // A file would be of no use after a restart if it builds on an unsaved run. A merge
+            // saves both together.
+            let medium = if snapshot.sizes.unsaved > 0 { Medium::Memory } else { medium };
+            let mut out = self.create(fs, medium)?;
+            for update in &self.updates {
+                update.write(snapshot.chains.get(&update.partition), &mut out)?;
+                stamps.insert(update.partition, update.stamp);
+            }
+            added_bytes = out.sections.iter().map(|section| section.entry_bytes).sum();
+            snapshot.runs.push(out.finish()?);
+        }
+        snapshot.link(stamps);
+        Ok(added_bytes)
+    }
+
+    /// Drops the runs without live sections. That takes no space, unlike a merge.
+    fn drop_dead_runs(&mut self, snapshot: &mut Snapshot) {
+        let live = snapshot.live_file_bytes();
+        self.merges.retain(|merge| merge.inputs.iter().any(|input| live.contains_key(input)));
+        let is_input = |number| self.merges.iter().any(|merge| merge.inputs.contains(&number));
+        let count = snapshot.runs.len();
+        snapshot
+            .runs
+            .retain(|run| live.contains_key(&run.name.number) || is_input(run.name.number));
+        if snapshot.runs.len() < count {
+            snapshot.link(snapshot.stamps());
+        }
+    }
+
+    /// Counts the checkpoints since the name of an erased subject was left in a run.
+    fn note_erasures(&mut self, snapshot: &mut Snapshot) -> Result<()> {
+        let mut has_erased = self.drops_erased && snapshot.sizes.dead > 0;
+        let mut reader = Reader::default();
         for update in &self.updates {
-            has_erased |= update.apply(transaction)?;
+            let chain = &snapshot.chains[&update.partition];
+            // A subject that still has other messages stays in the index, so its name need not be
+            // destroyed.
+            for subject in &update.erased {
+                has_erased = has_erased
+                    || table::find(&mut reader, chain.tables(Kind::Subjects), subject)?.is_none();
+            }
         }
-        // Count the checkpoints since the name of an erased subject was left in the file, so that
-        // `compact` knows when to copy. 0 means that the file has no such name.
-        let age = &mut transaction.root.erasure_age;
-        *age += u64::from(has_erased || *age > 0);
+        if has_erased {
+            // A merge that is under way may have copied the name already.
+            self.merges.iter_mut().for_each(|merge| merge.destroys_erased = false);
+        }
+        let is_lingering = (has_erased || snapshot.erasure_age > 0) && snapshot.sizes.garbage > 0;
+        snapshot.erasure_age = if is_lingering { snapshot.erasure_age + 1 } else { 0 };
         Ok(())
     }
 
-    /// Copies the database if that is due. It is optional, so a full disk only postpones it.
-    fn compact(&self, fs: &Fs, snapshot: Snapshot) -> Result<Snapshot> {
-        let live: u64 = snapshot.records.values().map(|record| RECORD_BYTES + record.bytes).sum();
-        let is_due = snapshot.root.garbage_bytes > live / 2
-            || snapshot.file().size() > live * AMPLIFICATION_MAX + SLACK_BYTES
-            || snapshot.root.erasure_age * ERASURE_BYTES > live;
-        if !is_due || fs.free_space(&self.directory).is_ok_and(|free| free < 2 * live) {
-            return Ok(snapshot);
-        }
-        match self.create(fs).and_then(|new| new.commit(|transaction| copy(&snapshot, transaction)))
-        {
-            Err(error) if error.is_disk_full() => {
-                fs.remove(&file_path(&self.directory, self.new_file_number))?;
-                Ok(snapshot)
+    /// Whether the runs hold an erased subject or use an old key, and it is time to replace them.
+    fn must_destroy(&self, snapshot: &Snapshot) -> bool {
+        snapshot.erasure_age * ERASURE_BYTES > snapshot.sizes.live
+            || snapshot.is_outdated(&self.codec)
+    }
+
+    /// Advances merges by `budget` bytes of entries. The newest goes first, so that small runs do
+    /// not pile up behind a large merge.
+    fn merge(
+        &mut self,
+        fs: &Fs,
+        snapshot: &mut Snapshot,
+        medium: Medium,
+        mut budget: u64,
+    ) -> Result<()> {
+        while budget > 0 {
+            if let Some((start, medium)) = self.plan(fs, snapshot, medium)? {
+                let output = self.create(fs, medium)?;
+                self.merges.push(Merge::new(snapshot, start, output));
             }
-            result => result,
+            let Some(mut merge) = self.merges.pop() else { break };
+            let result = match self.advance(&mut merge, &mut budget) {
+                Ok(false) => {
+                    self.merges.push(merge);
+                    break;
+                }
+                Ok(true) => merge.finish(snapshot),
+                Err(error) => Err(error),
+            };
+            match result {
+                // Something else has taken the room. A later checkpoint tries again.
+                Err(error) if error.is_disk_full() => break,
+                result => result?,
+            }
+            budget = budget.saturating_sub(1);
+        }
+        Ok(())
+    }
+
+    fn advance(&self, merge: &mut Merge, budget: &mut u64) -> Result<bool> {
+        while *budget > 0 {
+            let mut step = STEP_BYTES.min(*budget);
+            *budget -= step;
+            let size_before = merge.output.size();
+            let is_done = merge.advance(&mut step)?;
+            *budget += step;
+            let growth = merge.output.size() - size_before;
+            self.counters.merging_bytes.fetch_add(growth, Ordering::Relaxed);
+            if is_done {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The next merge that is due and fits: the index of its oldest run, and where its output goes.
+    fn plan(
+        &self,
+        fs: &Fs,
+        snapshot: &Snapshot,
+        medium: Medium,
+    ) -> Result<Option<(usize, Medium)>> {
+        let runs = &snapshot.runs;
+        let last_input = self.merges.last().and_then(|merge| merge.inputs.last());
+        let first = runs.iter().position(|run| Some(&run.name.number) == last_input);
+        let first = first.map_or(0, |index| index + 1);
+        let live = snapshot.live_file_bytes();
+        let size = |run: &Arc<Run>| live.get(&run.name.number).copied().unwrap_or(0);
+        let size_from = |start: usize| runs[start..].iter().map(size).sum::<u64>();
+        let small = self.overlay_bytes_max / SMALL_FRACTION;
+        let is_outgrown = |start: &usize| {
+            start + 1 < runs.len()
+                && (GROWTH * size(&runs[*start]) <= size_from(start + 1)
+                    || size_from(*start) <= small)
+        };
+        let sizes = snapshot.sizes;
+        let is_all_due = self.must_destroy(snapshot) || sizes.garbage > sizes.live + small;
+        let all = (is_all_due && first == 0 && !runs.is_empty()).then_some(0);
+        let unsaved = (first..runs.len()).find(|index| runs[*index].file().is_none());
+        let outgrown = (first..runs.len()).filter(is_outgrown);
+        let mut due = all.into_iter().chain(unsaved).chain(outgrown.clone()).peekable();
+        if medium == Medium::Disk && due.peek().is_some() {
+            let room = fs.free_space(&self.directory)?.saturating_sub(self.kept_bytes);
+            let output = |start| if start == 0 { sizes.merged } else { size_from(start) };
+            if let Some(start) = due.find(|start| with_slack(output(*start)) <= room) {
+                return Ok(Some((start, Medium::Disk)));
+            }
+        }
+        // Unsaved runs must not pile up either.
+        let is_unsaved = |start: &usize| runs[*start..].iter().all(|run| run.file().is_none());
+        Ok(all.into_iter().chain(outgrown).find(is_unsaved).map(|start| (start, Medium::Memory)))
+    }
+
+    fn create(&mut self, fs: &Fs, medium: Medium) -> Result<Output> {
+        let number = self.counters.next_run.fetch_add(1, Ordering::Relaxed);
+        match medium {
+            Medium::Disk => {
+                let name = (number, self.random.u64(..));
+                Output::create(fs, &self.directory, &self.codec, name, self.kept_bytes)
+            }
+            Medium::Memory => Ok(Output::in_memory(number)),
         }
     }
-}
 
-impl Update {
-    /// Applies the update. Returns whether the file may hold an erased subject that is no longer in
-    /// the index.
-    fn apply(&self, transaction: &mut Transaction) -> Result<bool> {
-        let old = transaction.records.get(&self.partition).copied();
-        let mut record = match old {
-            Some(old) if !self.clears => old,
-            _ => {
-                transaction.root.garbage_bytes += old.map_or(0, |old| old.bytes);
-                transaction.root.generation += 1;
-                Record { generation: transaction.root.generation, ..Record::default() }
-            }
-        };
-        record.stamp = self.stamp;
-        record.coverage = self.coverage;
-        let has_erased = transaction.with_rows(|table| {
-            let mut rows = Rows { table, record: &mut record };
-            self.layers.iter().try_for_each(|layer| rows.merge(layer))?;
-            // A subject that still has other messages stays in the index, so its name need not be
-            // destroyed.
-            for subject in &self.erased {
-                if !rows.contains(subject)? {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
-        })?;
-        transaction.set_record(self.partition, Some(record))?;
-        Ok(has_erased)
+    fn report_merges(&self) {
+        let bytes = self.merges.iter().map(|merge| merge.output.size()).sum();
+        self.counters.merging_bytes.store(bytes, Ordering::Relaxed);
     }
 }
 
@@ -213,45 +328,8 @@ impl Written {
     }
 }
 
-fn copy(from: &Snapshot, to: &mut Transaction) -> Result<()> {
-    to.root.generation = from.root.generation;
-    for (partition, old) in &from.records {
-        let mut record = Record { bytes: 0, ..*old };
-        if old.subjects > 0 {
-            copy_rows(from, to, &mut record)?;
-        }
-        to.set_record(*partition, Some(record))?;
-    }
-    Ok(())
-}
-
-/// Copies a partition's rows. The blocks are built anew instead of copied, because the bounds of an
-/// old block may contain the name of an erased subject.
-fn copy_rows(from: &Snapshot, to: &Transaction, record: &mut Record) -> Result<()> {
-    let generation = record.generation;
-    let mut out = Builder::new(&[]);
-    // Walk the blocks in order of their subjects. Each block's upper bound is where the next block
-    // starts, and the last block has no bound.
-    let mut low = Some(Key::from(&[][..]));
-    while let Some(subject) = low {
-        let Row::Block(block) = from.read(generation, &Address::Block(subject))? else {
-            unreachable!("the address of a block")
-        };
-        let mut cursor = block.seek(&[]);
-        while let Some((subject, value)) = cursor.entry() {
-            out.push(subject, value);
-            for first in Postings::parse(value).firsts.iter() {
-                let Row::Page(_, page) = from.read(generation, &Address::Page(first))? else {
-                    unreachable!("the address of a page")
-                };
-                to.with_rows(|table| {
-                    Rows { table, record }.put(&page_key(generation, first), &page)
-                })?;
-            }
-            cursor.advance();
-        }
-        to.with_rows(|table| Rows { table, record }.put_blocks(out.blocks.drain(..)))?;
-        low = block.high().map(Key::from);
-    }
-    to.with_rows(|table| Rows { table, record }.put_blocks(out.finish(None)))
+/// The space to allow for a run of about `bytes`: the estimate may be low, and a file takes whole
+/// pages.
+pub(super) const fn with_slack(bytes: u64) -> u64 {
+    bytes + bytes / 8 + 4096
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use ringmesh_ring::file::Disk;
-use ringmesh_storage::{Applied, Entry, Health, Message, Partition, PartitionId};
+use ringmesh_storage::{Entry, Health, Message, Partition, PartitionId};
 
 use crate::server::{PowerCut, Server};
 
@@ -36,14 +36,11 @@ impl FullDisk {
         let keys = [0, 40, 300, 1000][usize::try_from(seed % 4).unwrap()];
         let volume = (1 << 20) + 5 * u64::from(keys) * VALUE_BYTES as u64;
         world.server.disk.set_free_space(Some(volume));
-        world.start();
+        world.server.start(shards);
         world.fill(keys).unwrap();
         // Seeds 0 to 3 alternate, and seeds 4 to 7 give each size the other case.
         let has_margin = (seed + seed / 4).is_multiple_of(2);
-        // Even a subject index with few rows grows by about 70 KiB at a time, whatever the options
-        // are. That fits the real margin of 1 MiB per shard, but can exceed the tiny margin of
-        // 64 KiB, and so cost a shard its reserve. With neither margin nor reserve, no change could
-        // commit.
+        // With neither margin nor reserve, no change could commit.
         let has_reserves =
             (0..world.tables.len()).all(|at| world.has_reserve(id(at).shard(shards)));
         if !has_margin && has_reserves {
@@ -123,7 +120,7 @@ impl FullDisk {
         self.server.advance(Duration::from_millis(5));
         if self.commit(at, &changes).is_err() {
             self.server.crash(true);
-            self.start();
+            self.server.start(self.shards);
             if self.partition(at).last_index() < index {
                 changes.clear();
             }
@@ -169,22 +166,8 @@ impl FullDisk {
 
     fn restart(&mut self) {
         self.server.crash(true);
-        self.start();
+        self.server.start(self.shards);
         self.check();
-    }
-
-    /// Opens the stores, and applies their logs.
-    fn start(&mut self) {
-        self.server.open(self.shards).unwrap();
-        let stores = self.server.stores.iter();
-        for partition in stores.flat_map(ringmesh_storage::Store::partitions).collect::<Vec<_>>() {
-            for index in partition.applied() + 1..=partition.last_index() {
-                let read = || partition.entries(index..index + 1, 1);
-                let entries = self.server.read(partition.id(), read).unwrap();
-                let apply = || Ok(partition.apply(index, &entries[0].data, &mut { u64::MAX }));
-                assert_eq!(ringmesh_storage::blocking(apply), Ok(Applied::Done));
-            }
-        }
     }
 
     fn check(&mut self) {

@@ -11,6 +11,7 @@ mod check;
 mod coverage;
 mod full_disk;
 mod group;
+mod id_subjects;
 mod model;
 mod server;
 mod synced_pages;
@@ -22,6 +23,7 @@ use std::panic::catch_unwind;
 use std::path::Path;
 
 use crate::full_disk::FullDisk;
+use crate::id_subjects::IdSubjects;
 use crate::world::World;
 
 type PathFilter = fn(&Path) -> bool;
@@ -51,17 +53,29 @@ fn nightly_more_seeds() {
 #[ignore = "slow"]
 fn a_full_disk_can_be_emptied() {
     // These seeds have the two largest tables, one with the margin and one without.
-    run_full_disk(ringmesh_ring::sim::seeds(2..4));
+    run_scenario(ringmesh_ring::sim::seeds(2..4), FullDisk::run);
 }
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
 fn nightly_more_full_disks() {
-    run_full_disk(ringmesh_ring::sim::seeds(0..40));
+    run_scenario(ringmesh_ring::sim::seeds(0..40), FullDisk::run);
 }
 
-fn run_full_disk(seeds: Range<u64>) {
-    let fails = |seed: &u64| catch_unwind(|| FullDisk::run(*seed)).is_err();
+#[test]
+#[ignore = "slow"]
+fn a_queue_with_id_subjects_drains_on_a_full_disk() {
+    run_scenario(ringmesh_ring::sim::seeds(0..4), IdSubjects::run);
+}
+
+#[test]
+#[ignore = "takes minutes; the same checks on more seeds"]
+fn nightly_more_queues() {
+    run_scenario(ringmesh_ring::sim::seeds(0..1000), IdSubjects::run);
+}
+
+fn run_scenario(seeds: Range<u64>, run: fn(u64)) {
+    let fails = |seed: &u64| catch_unwind(|| run(*seed)).is_err();
     let failed: Vec<u64> = seeds.filter(fails).take(10).collect();
     assert!(failed.is_empty(), "replay with SEEDS=n, for n in {failed:?}");
 }

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use ringmesh_ring::file::Disk;
 use ringmesh_ring::sim::SimDisk;
 use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
-use ringmesh_storage::{Directory, Health, Options, PartitionId, Pending, Store, Totals};
+use ringmesh_storage::{Applied, Directory, Health, Options, PartitionId, Pending, Store, Totals};
 
 use crate::synced_pages::SyncedPages;
 
@@ -62,6 +62,19 @@ impl Server {
         self.stores = stores.expect("recovery succeeds");
         self.has_found_damage |= self.stores.iter().any(|store| !store.damage().is_empty());
         Ok(())
+    }
+
+    /// Opens the stores of a server without replicas, and applies their logs.
+    pub(crate) fn start(&mut self, shards: usize) {
+        self.open(shards).expect("the power is on");
+        for partition in self.stores.iter().flat_map(Store::partitions).collect::<Vec<_>>() {
+            for index in partition.applied() + 1..=partition.last_index() {
+                let read = || partition.entries(index..index + 1, 1);
+                let entries = self.read(partition.id(), read).expect("the power is on");
+                let apply = || Ok(partition.apply(index, &entries[0].data, &mut { u64::MAX }));
+                assert_eq!(ringmesh_storage::blocking(apply), Ok(Applied::Done));
+            }
+        }
     }
 
     pub(crate) fn store(&mut self, id: PartitionId) -> &mut Store {

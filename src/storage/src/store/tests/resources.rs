@@ -374,6 +374,7 @@ fn a_lookup_that_cannot_start_is_retried_after_a_pause() {
     server.wait(Duration::from_secs(5));
     let partition = server.partition(A);
     let mut ops = Vec::new();
+    server.disk.set_cached_rate(0);
     assert!(partition.subject(b"s").is_err());
     let store = &mut server.stores[0];
     let now = server.now;
@@ -478,10 +479,12 @@ fn a_full_disk_gets_the_wal_files_of_an_applied_entry_back_in_the_next_pause() {
     follower.wait(Duration::from_secs(1));
     assert_eq!(follower.store(A).health(), Health::Full);
     assert!(follower.bytes(".wal") + BYTES as u64 / 2 < before, "{before} bytes before");
+    // A second checkpoint has saved the subject index, for which only the first has made room.
+    assert_eq!(follower.store(A).stats().checkpoints, checkpoints + 2);
     // The small entries that remain are not worth a checkpoint each.
     for entry in &entries[1..] {
         apply(&partition, entry);
         follower.wait(Duration::from_millis(200));
     }
-    assert_eq!(follower.store(A).stats().checkpoints, checkpoints + 1);
+    assert_eq!(follower.store(A).stats().checkpoints, checkpoints + 2);
 }

@@ -1,5 +1,7 @@
 //! Tests of the durable index on a simulated disk.
 
+mod costs;
+mod full_disk;
 mod model;
 
 use std::ops::Bound;
@@ -34,6 +36,33 @@ impl Shard {
 
     fn new(disk: &SimDisk) -> Self {
         Self::open(Arc::new(disk.clone()), Options::new("/store".into(), 1), Vec::new())
+    }
+
+    /// A shard whose cache and overlays have small budgets.
+    fn small(disk: &SimDisk) -> Self {
+        let options = Options::new("/store".into(), 1).with_memory(|bytes| bytes / 512);
+        Self::open(Arc::new(disk.clone()), options, Vec::new())
+    }
+
+    /// Applies `change` to each of `seqs`, with a checkpoint whenever the store wants one and at the
+    /// end. Returns the last stamp.
+    fn change(
+        &mut self,
+        index: &DurableIndex,
+        seqs: impl Iterator<Item = u64>,
+        change: impl Fn(&DurableIndex, &[u8], u64),
+    ) -> u64 {
+        for seq in seqs {
+            change(index, &job(seq), seq);
+            if self.store.wants_checkpoint() {
+                self.checkpoint(&[index]);
+            }
+        }
+        self.checkpoint(&[index])[0]
+    }
+
+    fn run_count(&self) -> usize {
+        self.store.loader().snapshot.borrow().runs.len()
     }
 
     fn reopen(self) -> Self {
@@ -90,6 +119,11 @@ fn key(number: u64) -> Vec<u8> {
     format!("$KV.B.g{}.k{number}", number % 100).into_bytes()
 }
 
+/// A subject with a random id.
+fn job(number: u64) -> Vec<u8> {
+    format!("jobs.{:032x}", fastrand::Rng::with_seed(number).u128(..)).into_bytes()
+}
+
 fn fill(index: &DurableIndex, count: u64) {
     (1..=count).for_each(|seq| index.insert(&key(seq), seq));
 }
@@ -135,7 +169,9 @@ fn a_start_and_a_cold_lookup_read_a_few_pages() {
 
 #[test]
 fn the_lookups_of_a_turn_share_one_job() {
-    let mut shard = Shard::new(&SimDisk::new(1));
+    let disk = SimDisk::new(1);
+    disk.set_cached_rate(0);
+    let mut shard = Shard::new(&disk);
     let index = shard.index(0);
     fill(&index, 20_000);
     shard.checkpoint(&[&index]);
@@ -214,33 +250,41 @@ fn the_file_follows_the_data() {
 }
 
 #[test]
-fn a_block_from_before_a_copy_does_not_hide_the_blocks_of_the_new_file() {
-    let subject = |seq: u64| format!("k.{seq:05}").into_bytes();
-    let is_kept = |seq: &u64| !(1..250).contains(&(seq % 1500));
-    let mut shard = Shard::new(&SimDisk::new(1));
-    let idle = shard.index(0);
-    let removed = shard.store.index(PartitionId(2), 0);
-    fill(&removed, 12_000);
-    (1..=12_000).for_each(|seq| idle.insert(&subject(seq), seq));
-    shard.checkpoint(&[&idle, &removed]);
-    // The removals leave small blocks, which the lookups bring into the cache.
-    (1..=12_000).filter(|seq| !is_kept(seq)).for_each(|seq| idle.remove(&subject(seq), seq));
-    shard.checkpoint(&[&idle]);
-    for seq in (1500..=12_000).step_by(1500) {
-        assert_eq!(shard.wait(|| idle.subject(&subject(seq))), only(seq));
-    }
-    // The other partition's garbage makes the checkpoint copy all rows into full blocks.
-    let file = shard.store.loader().file_number();
-    removed.destroy();
-    shard.checkpoint(&[]);
-    assert_ne!(shard.store.loader().file_number(), file);
+fn an_index_of_another_format_is_removed_and_rebuilt() {
+    let disk = SimDisk::new(1);
+    let mut shard = Shard::new(&disk);
+    shard.io.fs().replace(Path::new("/store/subjects-1.idx"), [7; 4096]).unwrap();
+    shard.root = vec![1, 9, 140, 32, 0, 1, 1, 0, 0, 0, 0];
+    let shard = shard.reopen();
+    assert_eq!(shard.index(77).rebuild_from(), Some(0));
+    assert_eq!((disk_use(&disk), shard.store.failures()), (0, 0));
+}
 
-    for seq in (1..=12_000).filter(is_kept) {
-        if idle.subject(&subject(seq)).is_err() {
-            while shard.io.run_queued() {}
-        }
-        assert_eq!(idle.subject(&subject(seq)), Ok(only(seq)), "one load must be enough");
+#[test]
+fn a_release_with_a_b_tree_cannot_mistake_the_root_for_its_own() {
+    let mut shard = Shard::new(&SimDisk::new(1));
+    let index = shard.index(0);
+    fill(&index, 10);
+    shard.checkpoint(&[&index]);
+    // Its root begins with the number of its file.
+    assert!(postcard::take_from_bytes::<u64>(&shard.root).is_err());
+}
+
+#[test]
+fn a_subject_that_is_erased_during_a_merge_leaves_the_files() {
+    let disk = SimDisk::new(1);
+    let mut shard = Shard::small(&disk);
+    let index = shard.index(0);
+    index.insert(b"a.patient", 1);
+    let mut seq = 1;
+    while !shard.store.can_catch_up() {
+        shard.change(&index, seq + 1..=seq + 100, DurableIndex::insert);
+        seq += 100;
     }
+    index.erase(b"a.patient", 1);
+    shard.checkpoint(&[&index]);
+    assert!(!is_on_disk(&disk, b"a.patient"));
+    assert_eq!(shard.list(&index).len() as u64, seq - 1);
 }
 
 #[test]
@@ -280,10 +324,10 @@ fn a_new_key_encrypts_the_index_without_a_rebuild() {
 }
 
 #[test]
-fn a_root_whose_pages_may_have_been_reused_is_refused() {
+fn a_root_whose_runs_have_been_merged_is_refused() {
     let mut shard = Shard::new(&SimDisk::new(1));
     let index = shard.index(0);
-    fill(&index, 1000);
+    fill(&index, 100);
     let stamp = shard.checkpoint(&[&index])[0];
     let root = shard.root.clone();
     for seq in 1001..1003 {
@@ -317,15 +361,12 @@ fn failed_checkpoints_do_not_pile_up_layers() {
     let index = shard.index(0);
     fill(&index, 1000);
     shard.checkpoint(&[&index]);
-    disk.set_free_space(Some(0));
     for seq in 1..=50 {
         index.remove(&key(seq), seq);
-        let result = shard.store.begin_checkpoint(vec![index.freeze()]).run(shard.io.fs());
-        assert!(result.is_err_and(|error| error.is_disk_full()));
+        drop(shard.store.begin_checkpoint(vec![index.freeze()]).run(shard.io.fs()));
         assert_eq!(shard.wait(|| index.subject_count()), 1000 - seq);
     }
     assert_eq!(index.state.borrow().frozen.len(), 1);
-    disk.set_free_space(None);
     shard.checkpoint(&[&index]);
     assert_eq!(shard.list(&index).len(), 950);
 }

@@ -36,7 +36,7 @@ struct Simulation {
     disk: SimDisk,
     shard: Shard,
     replicas: Vec<Replica>,
-    /// Only then may an index need a rebuild.
+    /// Only then may the database be discarded. Outgrowing a full disk counts too.
     has_damage: bool,
 }
 
@@ -60,6 +60,8 @@ impl Simulation {
         let mut options = Options::tiny("/store".into(), seed);
         options.encryption =
             (seed % 4 == 3).then(|| Encryption { key: "key".into(), ..Encryption::default() });
+        // With the smaller budget, merges take several checkpoints.
+        options.subject_overlay_bytes <<= seed % 2 * 6;
         let shard = Shard::open(Arc::new(disk.clone()), options, Vec::new());
         let replica = |id| Replica {
             index: shard.store.index(PartitionId(id), 0),
@@ -109,7 +111,7 @@ impl Simulation {
 
     fn checkpoint(&mut self) {
         match self.random.u8(..10) {
-            0 => self.disk.set_free_space(Some(self.random.u64(..40_000))),
+            0 | 2 | 3 => self.disk.set_free_space(Some(self.random.u64(..40_000))),
             1 if self.has_damage => self.disk.set_error_rate(300),
             _ => {}
         }
@@ -143,6 +145,7 @@ impl Simulation {
         if self.random.u8(..6) == 0 || self.disk.is_off() {
             return;
         }
+        self.has_damage |= written.failure.as_ref().is_some_and(|error| error.is_disk_full());
         self.shard.root = written.root().to_vec();
         self.shard.store.finish_checkpoint(written);
         states.into_iter().for_each(|(id, state)| self.replicas[id].published = state);
@@ -170,9 +173,7 @@ impl Simulation {
             published,
         };
         let replicas = (0..).zip(kept).map(replica).collect();
-        assert!(
-            has_damage || shard.root.is_empty() || shard.store.loader().snapshot.borrow().is_some()
-        );
+        assert!(has_damage || shard.store.failures() == 0);
         Self { random, disk, shard, replicas, has_damage }
     }
 
