@@ -50,7 +50,7 @@ impl Audience {
     fn of_port(host: &str, is_listening: bool) -> Self {
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_loopback =
-            address.map_or(host.eq_ignore_ascii_case("localhost"), |ip| ip.is_loopback());
+            address.is_ok_and(|ip| ip.is_loopback()) || host.eq_ignore_ascii_case("localhost");
         match (is_listening, is_loopback) {
             (false, _) => Self::Nobody,
             (true, true) => Self::Host,
