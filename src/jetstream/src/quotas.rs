@@ -97,6 +97,8 @@ pub(crate) enum Resource {
     ResponseBytes,
     /// The expected size of the replies that the metadata leader collects from other shards.
     GatherBytes,
+    /// The places that searches by filter keep in the subject index.
+    SearchBytes,
     /// Changes that are not committed yet.
     UncommittedBytes,
     /// Deliveries that wait for a sync or a quorum.
@@ -164,6 +166,7 @@ impl Resource {
             Self::ForwardedBytes => "API requests that wait for another shard or server",
             Self::ResponseBytes | Self::GatherBytes | Self::HeldReplyBytes => "waiting responses",
             Self::EarlyDeliveryBytes | Self::HeldDeliveryBytes => "waiting deliveries",
+            Self::SearchBytes => "searches by filter",
             Self::UncommittedBytes => "uncommitted changes",
         }
     }
@@ -247,6 +250,8 @@ impl Usage {
             R::ReadBytes | R::HeldGetBytes => 32 << 20,
             // A source fetches a dropped delivery again, and a failure only omits its text.
             R::EarlyDeliveryBytes | R::FailureBytes => 64 << 20,
+            // A search with less memory is only slower.
+            R::SearchBytes => self.memory.transient_limit().min(16 << 20),
             // The sender waits at the remaining limits.
             R::BacklogBytes | R::DiskReadBytes | R::GatherBytes => 16 << 20,
             R::ResponseBytes | R::HeldDeliveryBytes => RESPONSE_BYTES_MAX,

@@ -177,8 +177,8 @@ pub struct StreamMetrics {
 /// What only the leader of a stream knows.
 #[derive(Clone, Debug, Default)]
 pub struct LeaderMetrics {
-    /// The number of subjects.
-    pub subjects: u64,
+    /// The number of subjects when they were last counted, if they have been.
+    pub subjects: Option<u64>,
     /// `max_msgs`; -1 for no limit.
     pub max_messages: i64,
     /// `max_bytes`; -1 for no limit.

@@ -42,6 +42,7 @@ use super::refusals;
 use super::stream::Stream;
 use super::stream::config;
 use super::stream::headers::has_level;
+use super::stream::messages::COUNT_WAIT;
 use super::stream::select::Selected;
 use super::streams::Streams;
 
@@ -303,7 +304,17 @@ impl Streams {
                     }
                 }
             }
-            Ok(()) => self.call(op, request, bus),
+            Ok(()) => {
+                // An info waits apart from the stream's backlog, so that publishes go on meanwhile.
+                if op == JsOp::StreamInfo
+                    && let Some(slot) = self.find(request.message.account, request.stream())
+                    && let Err(pending) =
+                        self.streams[slot as usize].messages.await_count(self.core.now, COUNT_WAIT)
+                {
+                    return self.park_request(slot, pending.into(), request.message, bus);
+                }
+                self.call(op, request, bus)
+            }
         };
         self.finish_request(op, request, result, bus);
     }

@@ -56,6 +56,7 @@ pub(crate) struct StreamState {
     first_ts: Stamp,
     last_seq: u64,
     last_ts: Stamp,
+    /// Also absent if the subjects have not been counted yet.
     #[serde(skip_serializing_if = "is_default")]
     num_subjects: u64,
     /// Message counts by subject.
@@ -143,7 +144,7 @@ impl StreamState {
             first_ts: Stamp(blocking(|| messages.first_time())),
             last_seq: messages.last_seq(),
             last_ts: Stamp(messages.last_time()),
-            num_subjects: messages.recent_subject_count(),
+            num_subjects: messages.recent_subject_count().unwrap_or(0),
             subjects: Vec::new(),
             num_deleted: messages.deleted_count(),
             deleted: Vec::new(),

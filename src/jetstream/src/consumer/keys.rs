@@ -384,8 +384,12 @@ impl Consumer {
             return Ok(Pick::Message { seq, deliveries: 1, stored });
         }
         // No backlog can be delivered, so look at the next message from the cursor on.
-        let stored = match messages.search(self.state.cursor.next, &self.filters, SEARCH_EFFORT_MAX)
-        {
+        let stored = match self.search.next(
+            messages,
+            self.state.cursor.next,
+            &self.filters,
+            SEARCH_EFFORT_MAX,
+        ) {
             Scan::Found(stored) => stored,
             Scan::Paused(next) => {
                 self.state.cursor.next = next;

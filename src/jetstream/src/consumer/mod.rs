@@ -75,6 +75,7 @@ use super::quotas::Permit;
 use super::stream::bodies::Parked;
 use super::stream::messages::Messages;
 use super::stream::scan::SEARCH_EFFORT_MAX;
+use super::stream::search::Search;
 
 /// The stream that a consumer belongs to.
 #[derive(Clone, Copy)]
@@ -105,6 +106,8 @@ pub(crate) struct Consumer {
     pub(crate) created: WallTime,
     /// Subject filters, sorted; empty if it receives everything.
     pub(crate) filters: Vec<Box<[u8]>>,
+    /// The search for the next message that the filters match.
+    search: Search,
     pub(crate) state: AckState,
     /// Unacknowledged messages that the stream has removed, until their advisories are sent.
     terminated: VecDeque<Terminated>,
@@ -197,6 +200,7 @@ impl Consumer {
             id,
             name: name.into(),
             filters: config.filters(),
+            search: Search::default(),
             created: core.date(),
             state: AckState::new(&config, &options, &permit),
             options,
@@ -377,6 +381,7 @@ impl Consumer {
         }
         if self.state.cursor.num_pending == 0 {
             // No remaining message matches.
+            self.search.reset();
             self.state.cursor.next = self.state.cursor.next.max(messages.last_seq() + 1);
             return Ok(Pick::Nothing);
         }
@@ -405,15 +410,19 @@ impl Consumer {
         }
         // Move the cursor as far as the search has come, so that the search is not repeated if the
         // delivery has to wait.
-        let (next, pick) =
-            match messages.search(self.state.cursor.next, &self.filters, SEARCH_EFFORT_MAX) {
-                Scan::Found(stored) => {
-                    (stored.seq, Ok(Pick::Message { seq: stored.seq, deliveries: 1, stored }))
-                }
-                Scan::Paused(next) => (next, Ok(Pick::Skipped)),
-                Scan::Pending(next) => (next, Err(ringmesh_storage::Pending::UNSPECIFIED)),
-                Scan::End => (self.state.cursor.next, Ok(Pick::Nothing)),
-            };
+        let (next, pick) = match self.search.next(
+            messages,
+            self.state.cursor.next,
+            &self.filters,
+            SEARCH_EFFORT_MAX,
+        ) {
+            Scan::Found(stored) => {
+                (stored.seq, Ok(Pick::Message { seq: stored.seq, deliveries: 1, stored }))
+            }
+            Scan::Paused(next) => (next, Ok(Pick::Skipped)),
+            Scan::Pending(next) => (next, Err(ringmesh_storage::Pending::UNSPECIFIED)),
+            Scan::End => (self.state.cursor.next, Ok(Pick::Nothing)),
+        };
         self.state.cursor.next = next;
         pick
     }

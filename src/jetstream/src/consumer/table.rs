@@ -145,6 +145,7 @@ impl Consumers {
         if before == consumer.filters {
             return None;
         }
+        consumer.search.reset();
         // Go back to the messages that the old filters have skipped. The new filters may match.
         consumer.state.cursor.next =
             consumer.state.cursor.skipped_from.take().unwrap_or(consumer.state.cursor.next);

@@ -21,7 +21,7 @@ use ringmesh_storage::{ChangeId, Partition};
 use serde_json::{Value, json};
 
 use super::consumer_backup::ConsumerBackups;
-use super::context::Context;
+use super::context::{Context, HOLD};
 use super::envelope::{Caller, Method, Outcome};
 use super::operations::{Parsed, Route, route_of};
 use super::responses::BarrierScope;
@@ -29,6 +29,7 @@ use super::{admin, gets, index, stranded, view};
 use crate::bus::MessageBus;
 use crate::core::Event;
 use crate::stream::Role;
+use crate::stream::messages::COUNT_WAIT;
 use crate::streams::{StartError, Stop};
 
 /// How long a response waits until other shards and servers have applied a change to a stream's
@@ -329,6 +330,12 @@ impl Replicas {
     /// The encoded info of a stream; empty while the stream is being restored.
     pub(super) fn describe(&self, group: GroupId, ctx: &mut Context) -> Result<Bytes, Outcome> {
         self.check_leader(group, 0, ctx)?;
+        // The caller repeats a call that is refused, but in a cluster only for `HOLD`.
+        let wait_max = if ctx.is_clustered() { HOLD / 2 } else { COUNT_WAIT };
+        let stream = ctx.streams.stream(group);
+        if stream.is_some_and(|stream| stream.messages.await_count(ctx.now, wait_max).is_err()) {
+            return Err(Outcome::Retry(None));
+        }
         self.refresh_view(group, ctx);
         Ok(ctx.streams.list_entry(group).unwrap_or_default().into())
     }

@@ -367,8 +367,9 @@ fn commit(
     let mut draft = Draft::default();
     let mut checked = Vec::with_capacity(messages.len());
     target.contents.expire_ids(core);
-    let visits_max =
-        core.visited.get() + VISITS_PER_REQUEST + target.log().messages.recent_subject_count();
+    let stored = &target.log().messages;
+    let subjects = stored.recent_subject_count().unwrap_or_else(|| stored.len());
+    let visits_max = core.visited.get() + VISITS_PER_REQUEST + subjects;
     for mut message in messages {
         // Each wildcard in an expected-sequence header or a roll-up scans the subject index, and
         // `visited` counts the subjects scanned. Reject a batch that would block the shard.

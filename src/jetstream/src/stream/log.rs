@@ -104,7 +104,8 @@ impl MessageLog {
             created,
             lineage,
             version,
-            messages: Messages::new(partition, config.storage, Rc::clone(&core.visited)),
+            messages: Messages::new(partition, config.storage, Rc::clone(&core.visited))
+                .with_quota(permit),
             charged_bytes: 0,
             charged_index_bytes: 0,
             commits: Commits::new(permit, role == Role::ReplicatedLeader),

@@ -5,17 +5,19 @@
 //! data.
 
 use std::cell::Cell;
-use std::ops::{ControlFlow, Deref};
+use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ringmesh_base::subject;
-use ringmesh_ring::WallTime;
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Footprint, Meta, Partition, Pending, Scan, SubjectState, blocking};
 
 use super::config::Storage;
 use super::filters::any_matches;
 use super::matching::SubjectPage;
+use super::search::Search;
+use crate::quotas::{Permit, Resource};
 use crate::time::stored_at;
 
 /// The flag of a subject delete marker.
@@ -23,8 +25,10 @@ pub(crate) const MARKER: u8 = 1;
 
 /// The highest sequence that can be skipped to, so that sequences never overflow.
 const SKIPPED_MAX: u64 = u64::MAX / 2;
-/// How many messages a search scans before it tries the subject index.
-const SCANNED_MIN: usize = 256;
+/// How long responses wait for the number of subjects, which is less than clients wait for them.
+pub(crate) const COUNT_WAIT: Duration = Duration::from_secs(2);
+/// After this long without a request for that number, the next request waits anew.
+const COUNT_WAIT_RENEWAL: Duration = Duration::from_secs(10);
 /// A scan pauses once matching subjects against a long list of filters has cost this many visits.
 pub(crate) const MATCHING_VISITS_MAX: usize = 32_768;
 /// How many of the newest messages are checked for the last match of a wildcard, before all
@@ -115,7 +119,11 @@ pub(crate) struct Messages {
     first_seq: Cell<u64>,
     first_time: Cell<WallTime>,
     /// The number of subjects, when it was last known.
-    subject_count: Cell<u64>,
+    subject_count: Cell<Option<u64>>,
+    /// When a response first had to wait for that number, and when one last asked for it.
+    count_wait: Cell<Option<(Time, Time)>>,
+    /// The account's quota for the memory of searches.
+    pub(super) search_quota: Option<Permit>,
     /// The visits in this iteration of the event loop, counted for all streams together.
     pub(crate) visited: Rc<Cell<u64>>,
 }
@@ -135,9 +143,16 @@ impl Messages {
             storage,
             first_seq: Cell::new(0),
             first_time: Cell::default(),
-            subject_count: Cell::new(0),
+            subject_count: Cell::new(None),
+            count_wait: Cell::new(None),
+            search_quota: None,
             visited,
         }
+    }
+
+    /// Lets searches take memory from the account of `permit`.
+    pub(crate) fn with_quota(self, permit: &Permit) -> Self {
+        Self { search_quota: Some(permit.sibling(Resource::SearchBytes)), ..self }
     }
 
     /// Adds `visits` to the work of this iteration of the event loop.
@@ -210,14 +225,30 @@ impl Messages {
         self.partition.first_at(date.unix_nanos())
     }
 
-    /// The number of subjects. While it is being computed, the last known number.
-    pub(crate) fn recent_subject_count(&self) -> u64 {
+    /// The number of subjects. While they are being counted, it is the last known number, unless
+    /// there is none or the messages show that it is outdated.
+    pub(crate) fn recent_subject_count(&self) -> Option<u64> {
         if let Ok(count) = self.subject_count() {
-            self.subject_count.set(count);
+            self.subject_count.set(Some(count));
         }
-        // The last known number may be stale. Keep it plausible: no more subjects than messages,
-        // and at least one subject if there is a message.
-        self.subject_count.get().clamp(self.len().min(1), self.len())
+        self.subject_count.get().filter(|count| (self.len().min(1)..=self.len()).contains(count))
+    }
+
+    /// `Pending` while a response with the number of subjects should wait for them to be counted.
+    ///
+    /// The rebuild of a large index takes minutes, and clients ask for a stream's info before they
+    /// use the stream. So the wait is limited, and the response then goes without the number.
+    pub(crate) fn await_count(&self, now: Time, wait_max: Duration) -> Result<(), Pending> {
+        let earlier = self.count_wait.take();
+        let Err(pending) = self.subject_count() else { return Ok(()) };
+        let earlier = earlier.filter(|(_, asked_at)| now < *asked_at + COUNT_WAIT_RENEWAL);
+        let since = earlier.map_or(now, |(since, _)| since);
+        self.count_wait.set(Some((since, now)));
+        if now < since + wait_max {
+            return Err(pending);
+        }
+        self.subject_count.set(None);
+        Ok(())
     }
 
     /// Advances the last sequence without storing messages.
@@ -269,8 +300,9 @@ impl Messages {
         mut seq: u64,
         filters: &[Box<[u8]>],
     ) -> Result<Option<Meta>, Pending> {
+        let mut search = Search::default();
         loop {
-            match self.search(seq, filters, usize::MAX) {
+            match search.next(self, seq, filters, usize::MAX) {
                 Scan::Found(meta) => return Ok(Some(meta)),
                 Scan::Paused(next) => seq = next,
                 Scan::Pending(_) => return Err(Pending::UNSPECIFIED),
@@ -279,45 +311,10 @@ impl Messages {
         }
     }
 
-    /// Like [`next_matching`](Self::next_matching), but pauses after a few times `effort_max`
-    /// visits.
-    ///
-    /// There are two ways to search. Scanning the messages costs the distance to the match, and
-    /// asking the subject index costs the number of matching subjects. Neither cost is known in
-    /// advance, so the search alternates between the two and doubles the effort each time. It thus
-    /// takes only a constant factor longer than the cheaper way, which keeps a pass over a stream
-    /// linear.
-    pub(crate) fn search(&self, mut seq: u64, filters: &[Box<[u8]>], effort_max: usize) -> Scan {
-        let is_literal = match filters {
-            [] => return scan_result(seq, self.next_from(seq)),
-            [filter] => !subject::has_wildcard(filter),
-            _ => false,
-        };
-        // The index finds a literal subject with one lookup, so scan only one message first.
-        let mut effort = if is_literal { 1 } else { SCANNED_MIN };
-        let work = Cell::new(0);
-        loop {
-            let scanned = self.scan_matching(seq, effort, &work, |subject| {
-                self.any_matches(filters, subject, &work)
-            });
-            let (Scan::Paused(next) | Scan::Pending(next)) = scanned else { return scanned };
-            seq = next;
-            match self.search_subjects(seq, filters, (effort as u64 / 4).max(2)) {
-                Ok(ControlFlow::Break(None)) => return Scan::End,
-                Ok(ControlFlow::Break(Some(next))) => return scan_result(next, self.get(next)),
-                // The index has to read from disk. For a literal subject that read will bring the
-                // answer, so wait for it. For other filters, the scan may go on meanwhile.
-                Err(Pending { .. }) if is_literal => return Scan::Pending(seq),
-                Ok(ControlFlow::Continue(())) | Err(Pending { .. }) => {}
-            }
-            if matches!(scanned, Scan::Pending(_))
-                || effort >= effort_max
-                || work.get() > MATCHING_VISITS_MAX
-            {
-                return scanned;
-            }
-            effort = effort.saturating_mul(2);
-        }
+    /// Like [`next_matching`](Self::next_matching), but pauses after about `effort_max` visits. A
+    /// caller that goes on to further matches keeps a [`Search`] instead.
+    pub(crate) fn search(&self, seq: u64, filters: &[Box<[u8]>], effort_max: usize) -> Scan {
+        Search::default().next(self, seq, filters, effort_max)
     }
 
     /// Whether one of the sorted `filters` matches. The cost is charged, and added to `work`.
@@ -352,37 +349,6 @@ impl Messages {
             Scan::Found(meta) if !is_match => Scan::Paused(meta.seq + 1),
             Scan::Found(_) | Scan::Paused(_) | Scan::Pending(_) | Scan::End => scanned,
         }
-    }
-
-    /// Asks the subject index for the first match at or after `seq`. `Break` has the answer, which
-    /// is `None` if nothing matches. `Continue` means that `visits` were not enough.
-    fn search_subjects(
-        &self,
-        seq: u64,
-        filters: &[Box<[u8]>],
-        visits: u64,
-    ) -> Result<ControlFlow<Option<u64>>, Pending> {
-        if let [filter] = filters
-            && !subject::has_wildcard(filter)
-        {
-            return Ok(ControlFlow::Break(self.subject_next(filter, seq)?));
-        }
-        let visited_max = self.visited.get() + visits;
-        let mut next = None;
-        for filter in filters {
-            let Some(left) = visited_max.checked_sub(self.visited.get()) else {
-                return Ok(ControlFlow::Continue(()));
-            };
-            let mut page = SubjectPage::default();
-            page.load_next(self, filter, left)?;
-            if !page.is_last() {
-                return Ok(ControlFlow::Continue(()));
-            }
-            for (subject, state) in page.iter() {
-                next = self.next_of(subject, state, seq)?.into_iter().chain(next).min();
-            }
-        }
-        Ok(ControlFlow::Break(next))
     }
 
     /// A subject's first sequence at or after `seq`.
@@ -420,15 +386,6 @@ pub(crate) const fn stored_bytes(totals: &ringmesh_storage::Totals, storage: Sto
     match storage {
         Storage::Memory => totals.bytes + 14 * totals.messages,
         Storage::File => totals.bytes + 28 * totals.messages + 4 * totals.with_headers,
-    }
-}
-
-/// Converts a lookup into a `Scan`. After a cache miss, the search resumes at `seq`.
-fn scan_result(seq: u64, found: Result<Option<Meta>, Pending>) -> Scan {
-    match found {
-        Ok(Some(meta)) => Scan::Found(meta),
-        Ok(None) => Scan::End,
-        Err(Pending { .. }) => Scan::Pending(seq),
     }
 }
 

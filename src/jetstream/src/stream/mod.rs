@@ -51,6 +51,7 @@ mod released;
 pub(super) mod retention;
 pub(super) mod scan;
 pub(super) mod schedules;
+pub(super) mod search;
 pub(super) mod select;
 pub(super) mod table;
 pub(super) mod tasks;

@@ -86,7 +86,8 @@ impl Messages {
     /// Loads what the state in `STREAM.INFO` reports.
     pub(crate) fn prefetch_state(&self) -> Result<(), Pending> {
         // No `?` here, so that both disk reads start before this returns `Pending`.
-        let count = self.subject_count();
+        // A rebuild can take minutes, for which the stream's other messages must not wait.
+        let count = if self.is_rebuilding_index() { Ok(0) } else { self.subject_count() };
         self.first_time().and(count).map(drop)
     }
 }

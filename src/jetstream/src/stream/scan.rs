@@ -14,12 +14,13 @@ use ringmesh_storage::{Meta, Pending, Scan, SubjectState};
 
 use super::matching::SubjectPage;
 use super::messages::{MATCHING_VISITS_MAX, Messages};
+use super::search::Search;
 
 /// How many subjects of the index a scan looks at before it pauses, so that its caller can yield to
 /// the event loop.
 const VISITS_PER_STEP: u64 = 512;
 /// One search for the next message pauses after looking at a few times this many messages or
-/// subjects; see [`Messages::search`].
+/// subjects; see [`Search`].
 pub(crate) const SEARCH_EFFORT_MAX: usize = 4096;
 
 /// The subjects that match any of a sorted list of filters, each once.
@@ -94,12 +95,13 @@ pub(crate) struct MessageScan {
     filters: Vec<Box<[u8]>>,
     from: u64,
     below: u64,
+    search: Search,
 }
 
 impl MessageScan {
     /// A scan for sorted `filters`. An empty list matches all messages.
     pub(crate) const fn new(filters: Vec<Box<[u8]>>, below: u64) -> Self {
-        Self { filters, from: 0, below }
+        Self { filters, from: 0, below, search: Search::without_bodies() }
     }
 
     pub(crate) fn step(&mut self, messages: &Messages) -> Result<Scanned, Pending> {
@@ -116,7 +118,7 @@ impl MessageScan {
             self.from = messages.subject(filter)?.map_or(u64::MAX, |state| state.first);
             return Ok(Scanned::Paused);
         }
-        match messages.search(self.from, &self.filters, SEARCH_EFFORT_MAX) {
+        match self.search.next(messages, self.from, &self.filters, SEARCH_EFFORT_MAX) {
             Scan::Found(meta) if meta.seq < self.below => {
                 self.from = meta.seq + 1;
                 Ok(Scanned::Message(meta))

@@ -21,6 +21,7 @@ mod readers;
 mod redelivery;
 mod redrive;
 mod resumption;
+mod subjects;
 mod tasks;
 mod timers;
 mod updates;

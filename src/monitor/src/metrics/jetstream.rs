@@ -330,7 +330,7 @@ const STREAM_ROWS: [Row<StreamMetrics>; 5] = [
 ];
 
 const LEADER_ROWS: [Row<LeaderMetrics>; 3] = [
-    ("subject_count", |leader| Some(float(leader.subjects))),
+    ("subject_count", |leader| leader.subjects.map(float)),
     ("limit_messages", |leader| Some(limit(leader.max_messages))),
     ("limit_bytes", |leader| Some(limit(leader.max_bytes))),
 ];

@@ -22,7 +22,7 @@ use ringmesh_ring::Time;
 use super::cache::CachedBatch;
 use super::directory::{Entry, position};
 use super::format::Extent;
-use super::load::Miss;
+use super::load::{Miss, Need};
 use super::segment::{Part, Phase, Segment};
 use super::state::SegmentList;
 use crate::frame::FILE_HEADER;
@@ -205,7 +205,7 @@ impl SegmentList {
                 // A batch with only the erased message is dropped and not copied, so its size does
                 // not count.
                 bytes += if entry.first < entry.last { entry.len(true) } else { 0 };
-                match self.batch(index, seq, true) {
+                match self.batch(index, seq, Need::Bodies) {
                     Ok(batch) if bytes <= budget => batches.insert(at, batch),
                     Err(miss) if count == 0 => return Err(miss),
                     Ok(_) | Err(_) => break,

@@ -63,6 +63,16 @@ pub(super) struct Run {
     ahead: u64,
 }
 
+/// What a reader needs of a batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Need {
+    /// The records, of which it skips most.
+    Search,
+    /// The records, and probably a body next.
+    Records,
+    Bodies,
+}
+
 /// What a load reads.
 #[derive(Clone, Debug)]
 enum Request {
@@ -120,7 +130,7 @@ impl SegmentList {
     }
 
     pub(super) fn records(&mut self, index: usize, seq: u64) -> Result<Arc<Records>, Miss> {
-        let (records, _) = self.batch(index, seq, false)?;
+        let (records, _) = self.batch(index, seq, Need::Records)?;
         Ok(records)
     }
 
@@ -129,8 +139,9 @@ impl SegmentList {
         &mut self,
         index: usize,
         seq: u64,
-        wants_bodies: bool,
+        need: Need,
     ) -> Result<CachedBatch, Miss> {
+        let wants_bodies = need == Need::Bodies;
         let key = self.segments[index].key;
         let phase = self.segments[index].phase;
         // The batch that is still being filled is in memory, and not yet in the directory.
@@ -150,8 +161,9 @@ impl SegmentList {
         let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
         // Small bodies are read even if nobody has asked for them yet. That costs less than the
         // second read that would probably follow.
-        let with_bodies =
-            wants_bodies || entry.bodies_len as usize <= self.shared.options.batch_bytes;
+        let with_bodies = wants_bodies
+            || (need == Need::Records
+                && entry.bodies_len as usize <= self.shared.options.batch_bytes);
         let mut found = self.shared.caches.borrow_mut().batch((key, entry.offset), wants_bodies);
         let mut needs_read_ahead = true;
         // Try to read the batch without a wait, from the queued writes or the kernel's page cache.

@@ -8,7 +8,7 @@
 //! The newest messages are in the open batch, which is only in memory.
 
 use super::live::LiveSet;
-use super::load::Miss;
+use super::load::{Miss, Need};
 use super::segment::Segment;
 use super::state::SegmentList;
 use crate::{Footprint, Meta, Scan};
@@ -67,7 +67,7 @@ impl SegmentList {
         // data which nobody reads does not fill the cache. Each read renews the credit.
         self.cache_credit = self.shared.options.cache_bytes;
         let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
-        let (records, bodies) = self.batch(index, seq, true)?;
+        let (records, bodies) = self.batch(index, seq, Need::Bodies)?;
         let body = records.find(seq).ok_or_else(|| Miss::damaged(index))?.body();
         out.clear();
         out.extend_from_slice(&bodies.as_deref().unwrap_or(&self.open.bodies)[body]);
@@ -134,7 +134,7 @@ impl SegmentList {
                 return Ok(Scan::Paused(seq));
             }
             let live = self.live_set(index)?;
-            let records = self.records(index, seq)?;
+            let (records, _) = self.batch(index, seq, Need::Search)?;
             // If the batch lacked this live message, the loop might never advance.
             records.find(seq).ok_or_else(|| Miss::damaged(index))?;
             for record in records.starting_at(seq).iter().filter(|record| live.contains(record.seq))

@@ -24,7 +24,7 @@ use roaring::RoaringTreemap;
 
 use super::batch::{Batch, Usage};
 use super::directory::position;
-use super::load::Miss;
+use super::load::{Miss, Need};
 use super::segment::{Part, Phase};
 use super::state::SegmentList;
 use crate::{Lost, Message};
@@ -136,7 +136,7 @@ impl SegmentList {
         let seq = messages[0].seq;
         let at = position(&directory, messages[0].seq);
         let covering = directory.get(at).filter(|entry| entry.first <= seq);
-        let old = covering.map(|_| self.batch(index, seq, true)).transpose()?;
+        let old = covering.map(|_| self.batch(index, seq, Need::Bodies)).transpose()?;
         let following = directory.get(at).map_or(u64::MAX, |entry| entry.first);
         let end = covering.map_or(following, |entry| entry.last + 1);
         let messages = &messages[..messages.partition_point(|message| message.seq < end)];

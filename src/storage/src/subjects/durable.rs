@@ -96,11 +96,12 @@ impl DurableIndex {
         state.loader.wake(state.partition);
     }
 
-    /// Advances a sweep by one bounded step. Call it whenever the store reports the partition as
-    /// ready.
+    /// Advances a sweep, or an awaited count, by one bounded step. Call it whenever the store reports
+    /// the partition as ready.
     pub(crate) fn poll(&self) {
-        #[expect(clippy::let_underscore_must_use, reason = "a pending sweep is polled again")]
-        let _ = self.step_sweep();
+        if self.step_sweep() == Ok(true) {
+            self.state_mut().count_some();
+        }
     }
 
     pub(crate) fn subject(&self, subject: &[u8]) -> Result<Option<SubjectState>, Pending> {

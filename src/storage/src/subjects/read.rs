@@ -218,7 +218,16 @@ impl Layers {
         }
         let result = self.resolve_count();
         self.left_uncounted = self.uncounted();
+        self.is_count_awaited = result.is_err();
         result
+    }
+
+    /// Looks up some blind changes if the count is awaited. A caller that asks only now and then
+    /// could otherwise never catch up with the writes.
+    pub(super) fn count_some(&mut self) {
+        if self.is_count_awaited && self.resolve_some().is_ok() && self.uncounted() > 0 {
+            self.loader.wake(self.partition);
+        }
     }
 
     fn resolve_count(&mut self) -> Result<u64, Pending> {

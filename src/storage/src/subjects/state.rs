@@ -77,6 +77,8 @@ pub(super) struct Layers {
     pub(super) count_attempts: u32,
     /// The number of subjects that the last call of `subject_count` left uncounted.
     pub(super) left_uncounted: usize,
+    /// Someone waits for the count, so blind changes are looked up in the background.
+    pub(super) is_count_awaited: bool,
 }
 
 /// The stamp of an empty index, which needs no record.
@@ -116,6 +118,7 @@ impl Layers {
             freezes: 0,
             count_attempts: 0,
             left_uncounted: 0,
+            is_count_awaited: false,
         };
         state.rollback();
         state
@@ -182,6 +185,9 @@ impl Layers {
                 // The layer's first change to this subject. Note how many messages the subject has
                 // below this layer, if that is known without a disk read.
                 let below = self.stack().cached_count(position);
+                if below.is_none() && self.is_count_awaited && self.top.uncounted.is_empty() {
+                    self.loader.wake(self.partition);
+                }
                 Some(self.top.start(change, subject, seq, below))
             }
         };

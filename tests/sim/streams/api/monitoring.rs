@@ -3,7 +3,7 @@
 use ringmesh_base::report::{JetStreamReport, JetStreamRequest, MissingAsset, ReportRequest};
 use serde_json::json;
 
-use super::{APP, Cluster, SECOND, named, on, replicas};
+use super::{APP, Cluster, Message, SECOND, named, on, replicas};
 
 #[test]
 fn every_server_reports_the_usage_that_an_account_is_charged() {
@@ -18,6 +18,27 @@ fn every_server_reports_the_usage_that_an_account_is_charged() {
         let shown = [0, 1, 2].map(|server| cluster.report(server).details[account].storage);
         assert!(charged > 0 && shown == [charged; 3], "{account}: {shown:?} of {charged}");
     }
+}
+
+#[test]
+fn a_list_waits_for_the_subjects_to_be_counted_after_a_crash() {
+    let mut cluster = Cluster::start(3, "");
+    let mut config = on("c");
+    config["subjects"] = json!(["s.*"]);
+    cluster.create("S", config);
+    let mut last_seq = 0;
+    for (count, rest) in [(10, 70 * SECOND), (2500, SECOND)] {
+        for number in last_seq + 1..last_seq + count {
+            cluster.publish(APP, "nobody", &Message::new(&format!("s.{number}"), ""));
+        }
+        last_seq += count;
+        cluster.store(&format!("s.{last_seq}"), last_seq, "");
+        cluster.run_for(rest);
+    }
+    cluster.kill(2);
+    cluster.restart(2);
+    let list = cluster.ok("STREAM.LIST", &json!({}));
+    assert_eq!(list["streams"][0]["state"]["num_subjects"], last_seq);
 }
 
 #[test]

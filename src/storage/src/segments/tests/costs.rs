@@ -68,6 +68,15 @@ fn scans_and_removals_do_not_read_large_bodies() {
 }
 
 #[test]
+fn a_scan_does_not_load_small_bodies_either() {
+    let mut shard = cold(5000, 256);
+    let scan = crate::blocking(|| Ok(shard.segments.scan(1, 5000, &mut |_, _| false)));
+    assert_eq!(scan, Scan::End);
+    shard.run_until_idle();
+    assert!(shard.store.cached_bytes() < 5000 * 128, "{}", shard.store.cached_bytes());
+}
+
+#[test]
 fn quiet_partition_needs_no_file() {
     let mut shard = shard();
     shard.fill(10, 100);

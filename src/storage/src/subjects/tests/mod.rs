@@ -168,6 +168,20 @@ fn a_start_and_a_cold_lookup_read_a_few_pages() {
 }
 
 #[test]
+fn an_awaited_count_advances_without_its_caller() {
+    let mut shard = Shard::new(&SimDisk::new(1));
+    let index = shard.index(0);
+    fill(&index, 100);
+    shard.checkpoint(&[&index]);
+    (101..=5000).for_each(|seq| index.insert(&key(seq), seq));
+    assert!(index.subject_count().is_err());
+    while !shard.io.take_ready().is_empty() || shard.io.run_queued() {
+        index.poll();
+    }
+    assert_eq!(index.subject_count(), Ok(5000));
+}
+
+#[test]
 fn the_lookups_of_a_turn_share_one_job() {
     let disk = SimDisk::new(1);
     disk.set_cached_rate(0);
