@@ -34,7 +34,7 @@ pub(crate) fn consume_consent(fs: &Fs, root: &Path) -> Result<()> {
 }
 
 /// Checks that a shard has its whole WAL, and every part of a segment that its checkpoint or its
-/// log entries refer to. It reads no segment.
+/// log entries refer to. It reads no messages.
 pub(crate) fn check(fs: &Fs, options: &Options, recovered: &Recovered) -> Result<()> {
     let refuse = |cause| {
         Err(Error::Incomplete { cause: Box::new(cause), consent: options.directory.join(CONSENT) })

@@ -4,7 +4,7 @@
 //! and subjects. The second has the bodies. A removal or a search by subject needs only the
 //! records, and so does not have to read large bodies.
 
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,28 @@ use crate::{Footprint, Message, Meta};
 pub(super) struct Batch {
     pub(super) records: Arc<Records>,
     pub(super) bodies: Vec<u8>,
+}
+
+/// The bodies of a closed batch. They are the end of a buffer, so that a large message can stay
+/// where it was read.
+#[derive(Debug)]
+pub(super) struct Bodies {
+    pub(super) buffer: Vec<u8>,
+    pub(super) start: usize,
+}
+
+impl From<Vec<u8>> for Bodies {
+    fn from(buffer: Vec<u8>) -> Self {
+        Self { buffer, start: 0 }
+    }
+}
+
+impl Deref for Bodies {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.buffer[self.start..]
+    }
 }
 
 /// The metadata of a batch's messages, in ascending order of sequence.

@@ -19,7 +19,7 @@ use foldhash::fast::FixedState;
 use hashlink::{LinkedHashMap, LruCache};
 use roaring::RoaringTreemap;
 
-use super::batch::Records;
+use super::batch::{Bodies, Records};
 use super::directory::{Directory, Entry};
 use super::load::Run;
 use super::reader::Loaded;
@@ -32,13 +32,13 @@ pub(super) type Key = (u64, u64);
 /// The records of a batch, and its bodies. The bodies may be missing if the reader did not ask for
 /// them. They are always missing for the batch that is still being filled, whose bodies the reader
 /// finds in `SegmentList::open`.
-pub(super) type CachedBatch = (Arc<Records>, Option<Arc<Vec<u8>>>);
+pub(super) type CachedBatch = (Arc<Records>, Option<Arc<Bodies>>);
 
 pub(super) struct Caches {
     pub(super) directories: Cache<Directory>,
     pub(super) bitmaps: Cache<RoaringTreemap>,
     pub(super) records: Cache<Records>,
-    pub(super) bodies: Cache<Vec<u8>>,
+    pub(super) bodies: Cache<Bodies>,
     /// The batch that was used last in this turn, with its segment's key. The next read is likely
     /// to need it too, and it may be in no cache.
     pub(super) recent: Option<(u64, CachedBatch)>,
@@ -79,7 +79,7 @@ impl Caches {
             }),
             bitmaps: Cache::new(budget / 4, RoaringTreemap::serialized_size),
             records: Cache::new(budget / 2, Records::heap_bytes),
-            bodies: Cache::new(budget, Vec::capacity),
+            bodies: Cache::new(budget, |bodies| bodies.buffer.capacity()),
             recent: None,
             runs: LruCache::with_hasher(RUNS_MAX, FixedState::default()),
             pins: VecDeque::new(),

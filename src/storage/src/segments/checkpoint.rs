@@ -372,6 +372,7 @@ fn load(StoredSegment { summary, directory, bitmap }: StoredSegment) -> Option<S
         is_referenced: true,
         is_damaged: false,
         erasures: summary.needs_wipe.then(Erasure::default).into_iter().collect(),
+        wiped: Vec::new(),
     })
 }
 

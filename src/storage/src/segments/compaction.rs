@@ -187,7 +187,7 @@ impl SegmentList {
         let is_small = |index: usize| is_eligible(index) && summary(index).len < small / 2;
         let is_due = |index: usize| {
             summary(index).needs_rewrite
-                || summary(index).needs_wipe
+                || summary(index).needs_wipe && !self.needs_excision(&self.segments[index])
                 || summary(index).fingerprint != self.shared.files.codec.fingerprint()
                 || self.is_sparse(index)
                 || is_small(index) && is_small(index + 1)
@@ -227,7 +227,7 @@ impl SegmentList {
     }
 
     /// The size below which a file, or a gain in space, counts as small.
-    fn small_bytes(&self) -> u64 {
+    pub(super) fn small_bytes(&self) -> u64 {
         (self.shared.options.segment_bytes / 128).max(self.shared.options.batch_bytes as u64 * 4)
     }
 

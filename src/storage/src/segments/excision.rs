@@ -1,8 +1,7 @@
-//! Excision: secure erasure in place, for a segment that is too large to copy on a nearly full
-//! disk.
+//! Excision: secure erasure in place.
 //!
-//! A secure erasure must destroy a message's bytes. Normally a compaction does that, by copying the
-//! segment's other messages to a new file. An excision needs space for only one batch. To erase
+//! A secure erasure must destroy a message's bytes. A compaction does that by copying the segment's
+//! other messages to a new file, which can be 64 MiB. An excision copies only one batch. To erase
 //! message 50:
 //!
 //! 1. Its batch is appended to the same file again, without message 50, followed by a new footer
@@ -45,7 +44,7 @@ struct Running {
     footer: Extent,
     /// How many of the segment's erasures this excision completes.
     count: usize,
-    /// The ranges of the file to overwrite.
+    /// The ranges of the file that must be zeros afterwards.
     gaps: Vec<Range<u64>>,
     /// The number of checkpoints that had begun when the footer was written. Any later checkpoint
     /// names the footer.
@@ -97,12 +96,26 @@ impl SegmentList {
         true
     }
 
-    /// Whether a segment has erasures that only an excision has the space to complete.
-    fn needs_excision(&self, segment: &Segment) -> bool {
+    /// Whether an excision completes a segment's erasures, and not a compaction.
+    pub(super) fn needs_excision(&self, segment: &Segment) -> bool {
         segment.erasures.first().is_some_and(|erasure| erasure.seq.is_some())
             && segment.phase == Phase::Sealed
             && !segment.is_damaged
-            && segment.summary.live_bytes() > self.usable_bytes()
+            && (segment.summary.live_bytes() > self.usable_bytes() || self.saves_a_copy(segment))
+    }
+
+    /// Whether one excision completes all erasures of a segment, which is not small, and which no
+    /// compaction must rewrite anyway.
+    ///
+    /// A segment that an erasure has sealed is rewritten, once. The last checkpoint names no footer
+    /// of it, so a copy of the running store could not notice that a batch has moved.
+    fn saves_a_copy(&self, segment: &Segment) -> bool {
+        let Segment { summary, erasures, .. } = segment;
+        (erasures.len() * self.shared.options.batch_bytes) as u64 <= BYTES_MAX
+            && erasures.iter().all(|erasure| erasure.was_sealed)
+            && summary.live_bytes() > self.small_bytes()
+            && !summary.needs_rewrite
+            && summary.fingerprint == self.shared.files.codec.fingerprint()
     }
 
     /// The disk space that one erasure may take: half of what is free, after setting aside half of
@@ -130,10 +143,11 @@ impl SegmentList {
         };
         let segment =
             self.segments.iter().find(|segment| segment.key == running.key).filter(is_current);
-        let Some(file) = segment.map(|segment| segment.summary.file) else { return };
+        let Some(segment) = segment else { return };
+        let file = segment.summary.file;
         let files = self.shared.files.clone();
         let id = self.id;
-        let gaps = running.gaps.split_off(0);
+        let gaps = without(&running.gaps, &segment.wiped);
         running.task = Some(self.io.spawn(Queue::Long, move |_| files.wipe(id, file, &gaps)));
         self.excision.running = Some(running);
     }
@@ -189,10 +203,10 @@ impl SegmentList {
         index: usize,
         directory: &[Entry],
     ) -> Result<(usize, BTreeMap<usize, CachedBatch>), Miss> {
-        let budget = self.usable_bytes().min(BYTES_MAX);
         let mut count = 0;
         let mut batches = BTreeMap::new();
         let mut bytes = directory.len() as u64 * FOOTER_ENTRY_BYTES;
+        let budget = self.usable_bytes().min(bytes + BYTES_MAX);
         while let Some(seq) =
             self.segments[index].erasures.get(count).and_then(|erasure| erasure.seq)
         {
@@ -217,13 +231,15 @@ impl SegmentList {
     }
 
     fn on_overwritten(&mut self, result: crate::error::Result<()>) {
-        let Some(Running { key, count, .. }) = self.excision.running else { return };
+        let Some(Running { key, count, ref mut gaps, .. }) = self.excision.running else { return };
+        let gaps = std::mem::take(gaps);
         if let Err(error) = result {
             self.excision.retry_at = Some(self.io.now() + RETRY_DELAY);
             return self.io.report(error);
         }
         if let Some(segment) = self.segments.iter_mut().find(|segment| segment.key == key) {
             segment.erasures.drain(..count);
+            segment.wiped = gaps;
             segment.summary.needs_wipe = !segment.erasures.is_empty();
             self.needs_checkpoint = true;
         }
@@ -237,6 +253,22 @@ fn gaps(directory: &[Entry], end: u64) -> Vec<Range<u64>> {
     let starts = std::iter::once(FILE_HEADER as u64).chain(used.iter().map(|range| range.end));
     let ends = used.iter().map(|range| range.start).chain([end]);
     starts.zip(ends).map(|(start, end)| start..end).filter(|gap| !gap.is_empty()).collect()
+}
+
+/// The parts of `ranges` outside of `excluded`. Both lists ascend.
+fn without(ranges: &[Range<u64>], excluded: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut parts = Vec::new();
+    for range in ranges {
+        let mut start = range.start;
+        let later = &excluded[excluded.partition_point(|other| other.end <= start)..];
+        for other in later.iter().take_while(|other| other.start < range.end) {
+            parts.push(start..other.start);
+            start = other.end;
+        }
+        parts.push(start..range.end);
+    }
+    parts.retain(|part| !part.is_empty());
+    parts
 }
 
 /// The most that one excision copies, which bounds how long it occupies the shard.

@@ -70,7 +70,9 @@ impl SegmentList {
         let (records, bodies) = self.batch(index, seq, Need::Bodies)?;
         let body = records.find(seq).ok_or_else(|| Miss::damaged(index))?.body();
         out.clear();
-        out.extend_from_slice(&bodies.as_deref().unwrap_or(&self.open.bodies)[body]);
+        out.extend_from_slice(
+            &bodies.as_deref().map_or(&self.open.bodies[..], |bodies| bodies)[body],
+        );
         Ok(true)
     }
 

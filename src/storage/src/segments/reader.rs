@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use roaring::RoaringTreemap;
 
-use super::batch::Records;
+use super::batch::{Bodies, Records};
 use super::directory::{Directory, Entry, parse_directory};
 use super::files::{Files, to_usize};
 use super::format::{COMPRESSED, Extent, Kind, file_id};
@@ -19,7 +19,7 @@ use super::live::{LiveSet, parse_bitmap};
 use super::segment::{Part, Segment};
 use crate::PartitionId;
 use crate::error::{Error, Result};
-use crate::frame::{FILE_HEADER, FileKind, Place};
+use crate::frame::{FILE_HEADER, FRAME_HEADER, FileKind, Place};
 use crate::io::IN_FLIGHT_BYTES_MAX;
 
 /// A segment file as it will be once the writes queued so far have completed.
@@ -50,7 +50,7 @@ pub(super) struct Loaded {
     pub(super) offset: u64,
     pub(super) records: Records,
     /// `None` if only the records were read.
-    pub(super) bodies: Option<Vec<u8>>,
+    pub(super) bodies: Option<Bodies>,
 }
 
 impl Reader {
@@ -117,6 +117,10 @@ impl Reader {
         };
         for (range, group) in adjacent_groups(entries, with_bodies, bytes_max) {
             let mut bytes = self.read(range.start, range.end - range.start)?;
+            if let ([entry], true) = (group, with_bodies) {
+                visit(self.batch_in_place(entry, bytes)?)?;
+                continue;
+            }
             for entry in group {
                 let bytes = &mut bytes[to_usize(entry.offset - range.start)..];
                 visit(self.batch(entry, with_bodies, bytes)?)?;
@@ -143,6 +147,30 @@ impl Reader {
         with_bodies: bool,
         bytes: &mut [u8],
     ) -> Result<Loaded> {
+        let (records, bodies) = self.decode(entry, with_bodies, bytes)?;
+        let bodies = bodies.map(|bodies| bodies.into_owned().into());
+        Ok(Loaded { offset: entry.offset, records, bodies })
+    }
+
+    /// Decodes a batch that has `buffer` to itself, without copying its bodies.
+    fn batch_in_place(&self, entry: &Entry, mut buffer: Vec<u8>) -> Result<Loaded> {
+        let (records, bodies) = self.decode(entry, true, &mut buffer)?;
+        let bodies = if let Some(Cow::Owned(decompressed)) = bodies {
+            decompressed.into()
+        } else {
+            let start = to_usize(entry.len(false)) + FRAME_HEADER;
+            buffer.truncate(start + records.bodies_len());
+            Bodies { buffer, start }
+        };
+        Ok(Loaded { offset: entry.offset, records, bodies: Some(bodies) })
+    }
+
+    fn decode<'a>(
+        &self,
+        entry: &Entry,
+        with_bodies: bool,
+        bytes: &'a mut [u8],
+    ) -> Result<(Records, Option<Cow<'a, [u8]>>)> {
         let (records, rest) = bytes.split_at_mut(entry.records_len as usize);
         let records = Records::parse(&self.open(Kind::Records, entry.offset, records)?);
         let records = records.ok_or_else(|| self.malformed(entry.offset))?;
@@ -151,7 +179,7 @@ impl Reader {
         if bodies.as_ref().is_some_and(|bodies| bodies.len() != records.bodies_len()) {
             return Err(self.malformed(offset));
         }
-        Ok(Loaded { offset: entry.offset, records, bodies: bodies.map(Cow::into_owned) })
+        Ok((records, bodies))
     }
 
     /// Reads a range of the file, with the queued writes laid over it. Missing bytes read as zeros,
@@ -188,6 +216,29 @@ impl Reader {
     pub(super) fn size(&self) -> Result<u64> {
         let ends = self.queued.iter().map(|(offset, bytes)| offset + bytes.len() as u64);
         Ok(ends.fold(self.files.size(self.partition, self.file)?, u64::max))
+    }
+
+    /// Describes what the file lacks of a checkpoint's `segment`, as a copy of a running store may.
+    pub(super) fn find_missing(&self, segment: &Segment) -> Result<Option<Error>> {
+        let (size, end) = (self.size()?, segment.required_len());
+        if size < end {
+            return Ok(Some(self.too_short(size, end)));
+        }
+        // A later excision has appended to the file, and has overwritten this footer with zeros,
+        // together with a batch that the checkpoint needs.
+        if let Part::Stored(Extent { offset, len }) = segment.directory
+            && size > segment.summary.len
+            && self.read(offset, len.into())?.iter().all(|byte| *byte == 0)
+        {
+            let path = self.files.path(self.partition, self.file);
+            return Ok(Some(Error::corruption(&path, offset, "it is newer than the manifest")));
+        }
+        Ok(None)
+    }
+
+    pub(super) fn too_short(&self, size: u64, end: u64) -> Error {
+        let reason = format!("the file is missing, or lacks its last {} bytes", end - size);
+        Error::corruption(&self.files.path(self.partition, self.file), size, reason)
     }
 
     /// Verifies the frame at the start of `bytes`, and returns its payload.

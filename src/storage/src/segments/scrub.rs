@@ -215,18 +215,18 @@ impl Verifier {
         references: impl Iterator<Item = Reference>,
     ) -> Result<Option<Error>> {
         let image = Image::parse(state).ok_or_else(|| super::invalid_state(&self.0))?;
-        let named = image.segments.iter();
-        let named = named.map(|segment| (segment.summary.file, segment.required_len()));
-        let mut ends = BTreeMap::<u64, u64>::new();
-        for (file, end) in named.chain(references.flat_map(Reference::ends)) {
-            let known = ends.entry(file).or_default();
-            *known = end.max(*known);
+        for segment in &image.segments {
+            let reader = self.reader(partition, segment.summary.file, segment.summary.fingerprint);
+            if let Some(error) = reader.find_missing(segment)? {
+                return Ok(Some(error));
+            }
         }
-        for (file, end) in ends {
-            let size = self.0.size(partition, file)?;
+        // The references to a file ascend, so the map keeps the last end of each.
+        for (file, end) in references.flat_map(Reference::ends).collect::<BTreeMap<_, _>>() {
+            let reader = self.reader(partition, file, 0);
+            let size = reader.size()?;
             if size < end {
-                let reason = format!("the file is missing, or lacks its last {} bytes", end - size);
-                return Ok(Some(Error::corruption(&self.0.path(partition, file), size, reason)));
+                return Ok(Some(reader.too_short(size, end)));
             }
         }
         Ok(None)

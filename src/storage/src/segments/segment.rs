@@ -5,6 +5,7 @@
 //! A segment's directory and its bitmap are each either in memory or in the file, from where they
 //! are loaded into a cache on demand.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use roaring::RoaringTreemap;
@@ -34,6 +35,8 @@ pub(super) struct Segment {
     /// The erased messages that the file may still hold, oldest first. If there are any, the file
     /// must be overwritten before it is deleted.
     pub(super) erasures: Vec<Erasure>,
+    /// The ranges of the file that excisions have overwritten since the segment was opened.
+    pub(super) wiped: Vec<Range<u64>>,
 }
 
 /// A message that was removed, and whose bytes must also be destroyed.
@@ -46,6 +49,8 @@ pub(super) struct Erasure {
     pub(super) number: u64,
     /// The message's sequence. `None` after a restart, or if the message was lost to corruption.
     pub(super) seq: Option<u64>,
+    /// The segment was sealed already when the message was erased.
+    pub(super) was_sealed: bool,
 }
 
 /// The counters of a segment, as a checkpoint stores them.
@@ -125,6 +130,7 @@ impl Segment {
             is_referenced: false,
             is_damaged: false,
             erasures: Vec::new(),
+            wiped: Vec::new(),
         }
     }
 

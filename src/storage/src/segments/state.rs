@@ -182,7 +182,7 @@ impl SegmentList {
         self.usage -= usage;
         self.segments[index].summary.usage -= usage;
         if is_erasure {
-            self.on_erase(&[index], Some(seq));
+            self.on_erase(&[index], Some(seq), self.segments[index].phase == Phase::Sealed);
         }
         if self.segments[index].summary.usage.messages == 0 {
             self.drop_segment(index);
@@ -235,7 +235,7 @@ impl SegmentList {
         let key = (segment.key, entry.offset);
         if is_worth_caching && self.cache_credit > 0 {
             self.cache_credit = self.cache_credit.saturating_sub(batch.bodies.len() as u64);
-            let batch = (batch.records, Some(Arc::new(batch.bodies)));
+            let batch = (batch.records, Some(Arc::new(batch.bodies.into())));
             self.shared.caches.borrow_mut().offer_batch(key, batch);
         } else if !self.settings.has_random_reads {
             // A removal must read the message's record, so we cache the records at least. A
@@ -397,17 +397,17 @@ impl SegmentList {
         if next.is_some_and(|lost| lost.first <= last) {
             let is_salvaged = |index: &usize| self.segments[*index].summary.needs_rewrite;
             let salvaged: Vec<_> = (0..self.segments.len()).filter(is_salvaged).collect();
-            self.on_erase(&salvaged, None);
+            self.on_erase(&salvaged, None, false);
         }
     }
 
     /// Begins an erasure. The segments at `indexes` may hold the erased message.
-    fn on_erase(&mut self, indexes: &[usize], seq: Option<u64>) {
+    fn on_erase(&mut self, indexes: &[usize], seq: Option<u64>, was_sealed: bool) {
         self.erasures += 1;
         let number = self.erasures;
-        let erasure = Erasure { number, seq };
         for &index in indexes {
             let segment = &mut self.segments[index];
+            let erasure = Erasure { number, seq, was_sealed };
             segment.on_erase(erasure);
             self.compaction.on_erase(segment.key, erasure);
         }

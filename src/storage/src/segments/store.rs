@@ -148,14 +148,13 @@ impl SegmentStore {
     /// Records the messages of missing and truncated files as lost, blocking. A read would find
     /// them too, but until then the partitions would count them.
     pub(crate) fn salvage_missing(&self) -> Result<()> {
-        for (id, segments) in &self.partitions {
-            let mut list = segments.0.borrow_mut();
+        for segments in self.partitions.values() {
+            let list = &mut *segments.0.borrow_mut();
             // In reverse, because a salvage may drop its segment and shift the later indexes.
             for index in (0..list.segments.len()).rev() {
                 let segment = &list.segments[index];
-                if self.shared.files.size(*id, segment.summary.file)? < segment.required_len()
-                    && segment.is_referenced
-                {
+                let reader = list.writer.reader(&segment.summary);
+                if segment.is_referenced && reader.find_missing(segment)?.is_some() {
                     list.salvage_now(index)?;
                 }
             }

@@ -64,7 +64,10 @@ impl Source {
             live.push(self.partition.totals().last_seq);
             if live.len() > 20 {
                 let seq = live.remove(self.random.usize(..live.len()));
-                assert!(self.partition.remove(seq).is_some());
+                let is_erasure = self.random.u8(..10) == 0;
+                let removed =
+                    if is_erasure { self.partition.erase(seq) } else { self.partition.remove(seq) };
+                assert!(removed.is_some());
             }
             assert!(self.server.commit(&self.partition));
             self.history.push(live);
@@ -181,6 +184,29 @@ fn a_store_that_lacks_data_is_refused_until_the_data_returns_or_is_given_up() {
             }
         }
     }
+}
+
+#[test]
+fn a_segment_that_was_copied_after_an_erasure_in_place_is_refused() {
+    // Smaller segments would be rewritten instead.
+    let options = Options { segment_bytes: 128 << 10, ..Options::tiny("/store".into(), 1) };
+    let mut server = Server::with(strict(options), 1);
+    let partition = server.create(A);
+    (0..200).for_each(|_| server.publish(&partition, &[7; 100]));
+    server.stores[0].checkpoint_blocking(server.now);
+    let (disk, options) = (SimDisk::new(1), server.options.clone());
+    let mut copy = Server { disk, options, stores: Vec::new(), now: server.now };
+    let copy_files = |server: &Server, part| {
+        for (path, _) in server.files(part) {
+            fs(&copy).replace(&path, fs(server).read(&path).unwrap()).unwrap();
+        }
+    };
+    copy_files(&server, "");
+    assert!(partition.erase(10).is_some() && server.commit(&partition));
+    server.wait(Duration::from_secs(1));
+    copy_files(&server, ".seg");
+    let error = copy.open(1).unwrap_err().to_string();
+    assert!(error.contains("newer than the manifest"), "{error}");
 }
 
 #[test]

@@ -226,6 +226,31 @@ fn an_erasure_completes_without_space_for_a_copy_of_its_segment() {
 }
 
 #[test]
+fn an_erasure_writes_as_little_in_a_large_segment_as_in_a_small_one() {
+    let written = [1000, 12_000].map(|messages| {
+        let mut server = Server::with(Options::new("/store".into(), 1), 1);
+        let partition = server.create(A);
+        (1..=messages).for_each(|seq| append(&partition, &marker(seq).repeat(64)));
+        assert!(server.commit(&partition));
+        let erase = |server: &mut Server, seq| {
+            let before = server.disk.counts().written_bytes;
+            assert!(partition.erase(seq).is_some() && server.commit(&partition));
+            server.wait(Duration::from_secs(2));
+            assert!(!partition.has_pending_erasure(), "{seq}");
+            server.disk.counts().written_bytes - before
+        };
+        // The first erasure may seal its segment, which is then rewritten.
+        let written = [50, 150, 250, 350, 450].map(|seq| erase(&mut server, seq));
+        for seq in [250, 450] {
+            assert_eq!(server.find(&marker(seq)), None, "{seq}");
+        }
+        assert!(written[4] < written[2] + (16 << 10), "zeros are written once: {written:?}");
+        written[4]
+    });
+    assert!(written[1] < written[0] + (64 << 10), "{written:?}");
+}
+
+#[test]
 #[ignore = "slow"]
 fn an_erasure_in_place_survives_power_loss_at_any_point() {
     for mutations in 0.. {
