@@ -231,6 +231,12 @@ impl SimWorld {
         self.write().heal(a, b);
     }
 
+    /// Limits the bandwidth between two hosts, and adds a one-way `delay`, in both directions.
+    pub fn narrow(&self, a: IpAddr, b: IpAddr, bytes_per_second: u32, delay: Duration) {
+        let path = || network::Path { bytes_per_second, delay, idle_at: Time::ZERO };
+        self.write().paths.extend([((a, b), path()), ((b, a), path())]);
+    }
+
     /// Heals all partitions.
     pub fn heal_all(&self) {
         self.write().heal_all();

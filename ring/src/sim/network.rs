@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use crate::{Errno, Time};
 
@@ -53,6 +54,24 @@ pub(super) enum Packet {
     Data(Vec<u8>),
     Fin,
     Reset,
+}
+
+/// One direction between two hosts, whose connections share a bandwidth and a FIFO queue.
+pub(super) struct Path {
+    pub(super) bytes_per_second: u32,
+    pub(super) delay: Duration,
+    /// When the queued packets will have left.
+    pub(super) idle_at: Time,
+}
+
+impl Path {
+    /// Queues a packet, and returns when it reaches the end of the path.
+    pub(super) fn pass(&mut self, now: Time, packet: &Packet) -> Time {
+        let bytes = if let Packet::Data(bytes) = packet { bytes.len() } else { 0 };
+        let transmission = Duration::from_secs(bytes as u64) / self.bytes_per_second;
+        self.idle_at = self.idle_at.max(now) + transmission;
+        self.idle_at + self.delay
+    }
 }
 
 /// The result of an arrival.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::SimOptions;
 use super::disk::{InFlight, SimDisk};
-use super::network::{Arrival, Conn, End, EndId, Owner, Packet};
+use super::network::{Arrival, Conn, End, EndId, Owner, Packet, Path};
 use super::rng::Rng;
 use super::server::{RingState, Server};
 use super::trace::Trace;
@@ -41,6 +41,8 @@ pub(super) struct World {
     pub(super) listeners: BTreeMap<SocketAddr, ListenerOwner>,
     /// The sources and destinations between which no packet gets through.
     partitions: BTreeSet<(IpAddr, IpAddr)>,
+    /// The narrow or long paths, by source and destination.
+    pub(super) paths: BTreeMap<(IpAddr, IpAddr), Path>,
     pub(super) servers: Vec<Server>,
     pub(super) rings: Vec<RingState>,
     /// Disks, by the addresses of their machines.
@@ -135,6 +137,7 @@ impl World {
             dials: Vec::new(),
             listeners: BTreeMap::new(),
             partitions: BTreeSet::new(),
+            paths: BTreeMap::new(),
             servers: Vec::new(),
             rings: Vec::new(),
             drives: BTreeMap::new(),
@@ -222,8 +225,11 @@ impl World {
 
     /// Sends a packet to the other side.
     pub(super) fn transmit(&mut self, from: EndId, packet: Packet) {
-        let at = self.now + self.latency();
         let to = from.other();
+        let path = (self.end_ref(from).address.ip(), self.end_ref(to).address.ip());
+        let passed_at =
+            self.paths.get_mut(&path).map_or(self.now, |path| path.pass(self.now, &packet));
+        let at = passed_at + self.latency();
         let at = self.end(to).post(at, packet);
         self.schedule(at, Event::Arrive(to));
     }

@@ -288,14 +288,13 @@ impl Transport {
         bus::publish_gathered(bus, destination(&subject), &packet);
     }
 
-    /// Sends the probes that are due, and tells the `Node` how much it may send to each probed
-    /// server.
+    /// Sends the probes that are due, and tells the `Node` how much it may send to each server.
     ///
     /// If a server leaves its probe unanswered and the `Node` no longer knows that server, its flow
     /// is removed. It would otherwise be probed for ever.
     fn probe(&mut self, now: Time, node: &mut Node) {
         self.flows.retain(|id, Flow { window, shard, scheduler, .. }| {
-            let is_retry = window.retry_at().is_some_and(|at| at <= now);
+            let is_retry = window.is_retry_due(now);
             if is_retry && scheduler.is_empty() && node.server_name(*id).is_none() {
                 node.set_credit(*id, Window::default().credit());
                 return false;
@@ -307,14 +306,14 @@ impl Transport {
                 // restarted with fewer shards, and so without the shard that we probed first.
                 let shard = if is_retry { 0 } else { *shard };
                 self.remote.push((Address { node: *id, shard }, envelope));
-                node.set_credit(*id, window.credit());
             }
+            node.set_credit(*id, window.credit());
             true
         });
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.flows.values().filter_map(|flow| flow.window.retry_at()).min()
+        self.flows.values().filter_map(|flow| flow.window.next_deadline()).min()
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! One frame carries many small messages. A message that is too large is split into *fragments*
 //! over several frames, so that a log entry of 10 MiB does not hold up the heartbeats and votes
-//! behind it. Each priority has its own queue, and so at most one message that is partly sent.
+//! behind it. Each priority has at most one message that is partly sent.
 //!
 //! A frame is a version byte, a postcard [`Header`], and fragments. A fragment is a byte with its
 //! priority and the flags `FIRST` and `LAST`, a little-endian `u32` length, and that many bytes.
@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Address, DiskHealth};
 
-/// The priority class of a message. Messages keep their order within a class, and a class overtakes
-/// the classes that are listed after it.
+/// The priority class of a message. A group's messages keep their order within a class, and a class
+/// overtakes the classes that are listed after it. In a frame, an entry can have
+/// [any priority](super::entry_queues).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
     /// Heartbeats, votes and acknowledgements.
@@ -66,7 +67,7 @@ impl Header {
     }
 }
 
-/// The outgoing messages of one priority. Large parts are shared with the log, not copied.
+/// Outgoing messages that keep their order. Large parts are shared with the log, not copied.
 #[derive(Default)]
 pub(super) struct Queue {
     /// The unsent bytes of all messages, in order. One message may consist of several parts.
@@ -116,28 +117,43 @@ impl Queue {
         }
     }
 
+    /// The unsent bytes of the first message.
+    pub(super) fn first_bytes(&self) -> usize {
+        self.lengths.front().copied().unwrap_or(0)
+    }
+
     /// Moves messages into `frame` until it has `frame_bytes`.
     pub(super) fn fill(&mut self, priority: Priority, frame: &mut Gather, frame_bytes: usize) {
-        while let Some(&length) = self.lengths.front() {
-            let free = frame_bytes.saturating_sub(frame.len() + FRAGMENT_HEADER_BYTES);
-            // If the message does not fit and this frame is more than half full, the message waits
-            // for the next frame. It may fit there whole, which saves the receiver a copy.
-            if length > free && free < frame_bytes / 2 {
-                return;
-            }
-            let taken = length.min(free);
-            let first = if self.is_mid_message { 0 } else { FIRST };
-            self.is_mid_message = taken < length;
-            let last = if self.is_mid_message { 0 } else { LAST };
-            frame.extend_from_slice(&[priority as u8 | first | last]);
-            frame.extend_from_slice(&u32::try_from(taken).expect("frames are small").to_le_bytes());
-            self.take(taken, frame);
-            if self.is_mid_message {
-                self.lengths[0] -= taken;
-            } else {
-                self.lengths.pop_front();
-            }
+        while self.fill_one(priority, frame, frame_bytes) {}
+    }
+
+    /// Moves as much of the first message into `frame` as fits. Returns whether that completes it.
+    pub(super) fn fill_one(
+        &mut self,
+        priority: Priority,
+        frame: &mut Gather,
+        frame_bytes: usize,
+    ) -> bool {
+        let Some(&length) = self.lengths.front() else { return false };
+        let free = frame_bytes.saturating_sub(frame.len() + FRAGMENT_HEADER_BYTES);
+        // If the message does not fit and this frame is more than half full, the message waits for
+        // the next frame. It may fit there whole, which saves the receiver a copy.
+        if length > free && free < frame_bytes / 2 {
+            return false;
         }
+        let taken = length.min(free);
+        let first = if self.is_mid_message { 0 } else { FIRST };
+        self.is_mid_message = taken < length;
+        let last = if self.is_mid_message { 0 } else { LAST };
+        frame.extend_from_slice(&[priority as u8 | first | last]);
+        frame.extend_from_slice(&u32::try_from(taken).expect("frames are small").to_le_bytes());
+        self.take(taken, frame);
+        if self.is_mid_message {
+            self.lengths[0] -= taken;
+        } else {
+            self.lengths.pop_front();
+        }
+        !self.is_mid_message
     }
 
     fn take(&mut self, mut bytes: usize, frame: &mut Gather) {
@@ -213,7 +229,7 @@ pub(super) fn take_control_message<'a>(fragments: &mut &'a [u8]) -> Option<&'a [
     fragments.split_off(..length)
 }
 
-const fn message_bytes_max(priority: Priority) -> usize {
+pub(super) const fn message_bytes_max(priority: Priority) -> usize {
     match priority {
         Priority::Control | Priority::Bulk => 16 << 20,
         // One log entry holds all of a stream's changes from one iteration of the event loop, which

@@ -13,7 +13,8 @@
 //!
 //! The transport sets a *credit* for each server: about how many bytes each link to that server may
 //! send per turn. Sending does not use the credit up. The transport counts what was sent, and sets
-//! the credit to 0 while it is backlogged.
+//! the credit to 0 while it is backlogged. Control messages are sent even then, and so are a few
+//! small entries, which would otherwise wait for the acknowledgement of another stream's bulk data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -23,9 +24,10 @@ use bytes::Bytes;
 use ringmesh_ring::Time;
 use ringmesh_storage::Gather;
 
+use super::entry_queues::EntryQueues;
 use super::frame::{FRAME_BYTES_MIN, Header, Priority, Queue, Reassembly};
 use super::timeouts::{self, Timeouts};
-use super::{Address, Config, DiskHealth, Member, NodeId};
+use super::{Address, Config, DiskHealth, GroupId, Member, NodeId};
 
 pub(super) struct Links {
     /// What this shard says about itself.
@@ -51,12 +53,18 @@ struct Node {
     /// The server's shard count, or 0 while it is unknown.
     shards: u32,
     /// The bytes per turn that each link to the server may send, if the transport has set a limit.
+    /// During a backlog it keeps its last value.
     credit: Option<usize>,
+    is_backlogged: bool,
+    /// The bytes of entries that were sent during this backlog.
+    overdraft: usize,
 }
 
 #[derive(Default)]
 struct PeerLink {
-    queues: [Queue; PRIORITIES],
+    control: Queue,
+    entries: EntryQueues,
+    snapshots: Queue,
     reassembly: Reassembly,
     /// The last header received, and when.
     remote: Option<(Header, Time)>,
@@ -83,8 +91,6 @@ struct Gaps {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Peer {
     pub(super) is_down: bool,
-    /// The transport or the send queue is backlogged.
-    pub(super) is_congested: bool,
     pub(super) is_shutting_down: bool,
     pub(super) health: DiskHealth,
     pub(super) boot_id: u64,
@@ -102,7 +108,7 @@ impl Links {
             is_shutting_down: false,
             wants_heartbeats: false,
         };
-        let node = Node { shards: config.shards, credit: None };
+        let node = Node { shards: config.shards, ..Node::default() };
         Self {
             local,
             frame_bytes: config.limits.frame_bytes.max(FRAME_BYTES_MIN),
@@ -126,8 +132,7 @@ impl Links {
 
     pub(super) fn peer(&self, member: &Member) -> Peer {
         let Some(link) = self.links.get(&self.address(member)) else { return Peer::default() };
-        let is_congested = self.is_backlogged(member.node) || link.is_congested();
-        let peer = Peer { is_down: link.is_down, is_congested, ..Peer::default() };
+        let peer = Peer { is_down: link.is_down, ..Peer::default() };
         let Some((Header { is_shutting_down, health, boot_id, .. }, at)) = link.remote else {
             return peer;
         };
@@ -138,12 +143,18 @@ impl Links {
         self.links.get(&address)?.remote.map(|(_, at)| at)
     }
 
-    fn is_backlogged(&self, node: NodeId) -> bool {
-        self.credit(node) == 0
-    }
-
-    fn credit(&self, node: NodeId) -> usize {
-        self.nodes.get(&node).and_then(|node| node.credit).unwrap_or(usize::MAX)
+    /// Whether a group must hold back its further entries for a member.
+    ///
+    /// A congested link holds back only the groups that have something queued, so that a bulk stream
+    /// stops no other. But a group that `is_catching_up` reads megabytes from its WAL at once, and a
+    /// thousand such groups must not all do so.
+    pub(super) fn is_congested(&self, to: &Member, group: GroupId, is_catching_up: bool) -> bool {
+        let Some(PeerLink { entries, .. }) = self.links.get(&self.address(to)) else {
+            return false;
+        };
+        let is_backlogged = || self.nodes.get(&to.node).is_some_and(|node| node.is_backlogged);
+        (is_catching_up && entries.bytes() > CROWDED_BYTES)
+            || (entries.contains(group) && (entries.bytes() > CONGESTED_BYTES || is_backlogged()))
     }
 
     /// Sets this shard's disk health and whether it is shutting down, and tells all its peers at
@@ -162,11 +173,15 @@ impl Links {
     }
 
     pub(super) fn set_credit(&mut self, node: NodeId, bytes: usize) {
+        let state = self.nodes.entry(node).or_default();
+        let was_backlogged = mem::replace(&mut state.is_backlogged, bytes == 0);
+        if bytes > 0 {
+            (state.credit, state.overdraft) = (Some(bytes), 0);
+        }
         // When a backlog ends, resume the links that have messages queued.
-        if self.nodes.entry(node).or_default().credit.replace(bytes) == Some(0) && bytes > 0 {
+        if was_backlogged && bytes > 0 {
             self.is_relieved = true;
-            let waiting =
-                self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(PRIORITIES) > 0);
+            let waiting = self.links.range(shards_of(node)).filter(|(_, link)| !link.is_empty());
             self.pending.extend(waiting.map(|(address, _)| *address));
         }
     }
@@ -180,26 +195,30 @@ impl Links {
         }
     }
 
-    /// Queues a message to a member, and watches its shard from now on.
+    /// Queues a group's message to a member, and watches its shard from now on.
     pub(super) fn send_to(
         &mut self,
         to: &Member,
+        group: GroupId,
         priority: Priority,
         parts: impl Iterator<Item = Bytes>,
     ) {
         let address = self.address(to);
         self.watch(address);
-        let queue = &mut self.links.entry(address).or_default().queues[priority as usize];
-        if queue.bytes() < QUEUE_BYTES_MAX {
-            queue.push(parts);
-            self.pending.insert(address);
+        let PeerLink { control, entries, snapshots, .. } = self.links.entry(address).or_default();
+        match priority {
+            Priority::Control if control.bytes() < QUEUE_BYTES_MAX => control.push(parts),
+            Priority::Entries if entries.bytes() < QUEUE_BYTES_MAX => entries.push(group, parts),
+            Priority::Bulk if snapshots.bytes() < QUEUE_BYTES_MAX => snapshots.push(parts),
+            Priority::Control | Priority::Entries | Priority::Bulk => return,
         }
+        self.pending.insert(address);
     }
 
     /// Drops queued messages of transfers to a member's shard; see [`Queue::discard`].
     pub(super) fn discard_bulk(&mut self, to: &Member, is_obsolete: impl Fn(&[u8]) -> bool) {
         if let Some(link) = self.links.get_mut(&self.address(to)) {
-            link.queues[Priority::Bulk as usize].discard(is_obsolete);
+            link.snapshots.discard(is_obsolete);
         }
     }
 
@@ -217,7 +236,7 @@ impl Links {
     pub(super) fn retain(&mut self, needed: &BTreeSet<Address>) {
         self.links.retain(|address, link| {
             link.is_watched &= needed.contains(address);
-            link.is_watched || link.silent_ticks < UNUSED_TICKS || link.bytes(PRIORITIES) > 0
+            link.is_watched || link.silent_ticks < UNUSED_TICKS || !link.is_empty()
         });
         for address in needed {
             self.watch(*address);
@@ -326,32 +345,51 @@ impl Links {
 
     pub(super) fn take_frames(&mut self, now: Time, frames: &mut Vec<(Address, Gather)>) {
         for address in mem::take(&mut self.pending) {
-            // `classes` is how many priorities may send, from the highest down. Without credit only
-            // control messages are sent, so that heartbeats and votes still flow. `usize::MAX` lets
-            // those messages use full-sized frames. With the smallest frames, the votes of
-            // thousands of groups would take many turns to send.
-            let (classes, credit) = match self.credit(address.node) {
-                0 => (1, usize::MAX),
-                credit => (PRIORITIES, credit),
-            };
-            // The credit is divided among the turn's frames: 16 KiB gives 4 frames of 4 KiB. A slow
-            // link has little credit and so gets small frames, which it needs, because a frame
-            // counts as a heartbeat only when it has arrived in full.
-            let frame_bytes = (credit / FRAMES_PER_TURN).clamp(FRAME_BYTES_MIN, self.frame_bytes);
             let Some(link) = self.links.get_mut(&address) else { continue };
+            let node = self.nodes.entry(address.node).or_default();
             link.sent_at = now;
-            let was_congested = link.is_congested();
+            let (groups, bytes) = (link.entries.groups(), link.entries.bytes());
+            let (frame_bytes, mut credit) = node.frame_bytes_and_credit(self.frame_bytes);
             for _ in 0..FRAMES_PER_TURN {
-                frames.push((address, link.take_frame(self.local, classes, frame_bytes)));
-                if link.bytes(classes) == 0 {
+                let frame = link.take_frame(self.local, node, frame_bytes, self.frame_bytes);
+                credit = credit.saturating_sub(frame.len());
+                frames.push((address, frame));
+                if credit < frame_bytes / 2 || !link.can_send(node) {
                     break;
                 }
             }
-            if link.bytes(classes) > 0 {
+            if link.can_send(node) {
                 self.pending.insert(address);
             }
-            self.is_relieved |= was_congested && !link.is_congested();
+            let is_below = |limit| bytes > limit && link.entries.bytes() <= limit;
+            let was_congested = node.is_backlogged || bytes > CONGESTED_BYTES;
+            self.is_relieved |= (was_congested && link.entries.groups() < groups)
+                || is_below(CONGESTED_BYTES)
+                || is_below(CROWDED_BYTES);
         }
+    }
+}
+
+impl Node {
+    /// The size of a frame, and the bytes that a link may send in one turn.
+    fn frame_bytes_and_credit(&self, frame_bytes_max: usize) -> (usize, usize) {
+        match self.credit {
+            // A slow link has little credit and so gets small frames, which it needs, because a
+            // frame counts as a heartbeat only when it has arrived in full.
+            Some(credit) if !self.is_backlogged => {
+                let bytes = (credit / FRAMES_PER_TURN).max(credit.min(EFFICIENT_FRAME_BYTES));
+                (bytes.clamp(FRAME_BYTES_MIN, frame_bytes_max), credit)
+            }
+            // Control messages are sent in spite of a backlog, and in full-sized frames. With the
+            // smallest frames, the votes of thousands of groups would take many turns to send.
+            Some(_) | None => (frame_bytes_max, usize::MAX),
+        }
+    }
+
+    /// The longest queue of a light group: about what the link carries in 20 ms. The light groups
+    /// together may send as much during one backlog.
+    fn light_bytes(&self) -> usize {
+        self.credit.map_or(LIGHT_BYTES_MAX, |credit| credit.saturating_mul(2).min(LIGHT_BYTES_MAX))
     }
 }
 
@@ -362,13 +400,17 @@ impl PeerLink {
         self.is_watched || (is_wanted && self.silent_ticks < UNUSED_TICKS)
     }
 
-    fn is_congested(&self) -> bool {
-        self.queues[Priority::Entries as usize].bytes() > CONGESTED_BYTES
+    fn is_empty(&self) -> bool {
+        self.control.is_empty() && self.entries.groups() == 0 && self.snapshots.is_empty()
     }
 
-    /// The bytes queued in the `classes` highest priorities.
-    fn bytes(&self, classes: usize) -> usize {
-        self.queues[..classes].iter().map(Queue::bytes).sum()
+    /// Whether there is something that the credit of the link's server lets it send.
+    fn can_send(&self, node: &Node) -> bool {
+        if !node.is_backlogged {
+            return !self.is_empty();
+        }
+        !self.control.is_empty()
+            || (self.entries.has_light() && node.overdraft < node.light_bytes())
     }
 
     /// Marks the link as down, and drops its queued log entries and snapshot chunks. Control
@@ -378,26 +420,54 @@ impl PeerLink {
     /// that is flagged `FIRST`, which makes the receiver discard the half that it has.
     fn go_down(&mut self) {
         self.is_down = true;
-        self.queues[Priority::Entries as usize] = Queue::default();
-        self.queues[Priority::Bulk as usize] = Queue::default();
+        self.entries = EntryQueues::default();
+        self.snapshots = Queue::default();
     }
 
-    fn take_frame(&mut self, local: Header, classes: usize, frame_bytes: usize) -> Gather {
+    fn take_frame(
+        &mut self,
+        local: Header,
+        node: &mut Node,
+        frame_bytes: usize,
+        frame_bytes_max: usize,
+    ) -> Gather {
         self.sequence += 1;
         let header = Header { sequence: self.sequence, wants_heartbeats: self.is_watched, ..local };
         let mut frame = Gather::from(header.encode());
-        // Every eighth frame serves snapshot chunks before log entries, so that a busy stream
-        // cannot starve a snapshot. Control messages always go first.
-        let is_reversed = self.sequence.is_multiple_of(8);
-        for position in 0..classes {
-            let priority =
-                Priority::ALL[if is_reversed { (classes - position) % classes } else { position }];
-            let queue = &mut self.queues[priority as usize];
-            if !queue.is_empty() {
-                queue.fill(priority, &mut frame, frame_bytes);
-            }
+        self.control.fill(Priority::Control, &mut frame, frame_bytes);
+        if !self.control.is_empty() {
+            return frame;
         }
+        // A light group's queue is never split, so the last one may exceed `frame_bytes`.
+        let light_bytes = node.light_bytes().min(frame_bytes_max / 4);
+        let light_end = frame_bytes.min(frame_bytes_max - light_bytes);
+        if node.is_backlogged {
+            let before = frame.len();
+            let room = node.light_bytes().saturating_sub(node.overdraft);
+            self.entries.fill_light(&mut frame, light_end.min(before + room), light_bytes);
+            node.overdraft += frame.len() - before;
+            return frame;
+        }
+        // Light groups go first, but only in every other frame if that would hold others back.
+        let has_others = self.entries.has_heavy() || !self.snapshots.is_empty();
+        let serves_light = !(has_others && self.sequence.is_multiple_of(2));
+        if serves_light && !self.entries.fill_light(&mut frame, light_end, light_bytes) {
+            return frame;
+        }
+        // Every eighth frame serves snapshot chunks before log entries, so that a busy stream
+        // cannot starve a snapshot.
+        if self.sequence.is_multiple_of(8) {
+            self.fill_snapshots(&mut frame, frame_bytes);
+        }
+        self.entries.fill(&mut frame, frame_bytes, self.snapshots.is_empty());
+        self.fill_snapshots(&mut frame, frame_bytes);
         frame
+    }
+
+    fn fill_snapshots(&mut self, frame: &mut Gather, frame_bytes: usize) {
+        if !self.entries.uses_bulk_lane() {
+            self.snapshots.fill(Priority::Bulk, frame, frame_bytes);
+        }
     }
 }
 
@@ -422,7 +492,6 @@ const fn shards_of(node: NodeId) -> std::ops::RangeInclusive<Address> {
     Address { node, shard: 0 }..=Address { node, shard: u32::MAX }
 }
 
-const PRIORITIES: usize = Priority::ALL.len();
 /// An otherwise idle link sends a heartbeat at every second tick, so every 100 ms.
 const HEARTBEAT_AFTER: Duration = Duration::from_millis(75);
 /// A gap between frames is remembered for 5 to 10 s.
@@ -432,7 +501,13 @@ const UNUSED_TICKS: u32 = 200;
 /// The most frames per link and turn. This limits how long a turn spends copying, and how much we
 /// send before our caller can report that the transport is backlogged.
 const FRAMES_PER_TURN: usize = 4;
+/// In a smaller frame, the headers would take more than a percent of the link.
+const EFFICIENT_FRAME_BYTES: usize = 8 << 10;
+const LIGHT_BYTES_MAX: usize = 64 << 10;
+/// The queued entries above which a link holds back the groups that have some, and all groups that
+/// are catching up.
 const CONGESTED_BYTES: usize = 4 << 20;
+const CROWDED_BYTES: usize = 32 << 20;
 /// A queue that holds this much drops further messages.
 /// Raft sends them again, as after any loss.
 const QUEUE_BYTES_MAX: usize = 256 << 20;

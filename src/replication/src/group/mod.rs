@@ -13,6 +13,7 @@
 
 mod consensus;
 mod disk_room;
+mod entry_queues;
 mod frame;
 mod hard_state;
 mod history;
@@ -318,8 +319,8 @@ impl Groups {
     }
 
     /// Sets about how many bytes one turn may send to each shard of a server; by default, four
-    /// frames. At 0 the transport is backlogged: entries and snapshots are held back, but
-    /// heartbeats, votes and acknowledgements are not.
+    /// frames. At 0 the transport is backlogged: snapshots and all but a few small entries are held
+    /// back, but heartbeats, votes and acknowledgements are not.
     pub fn set_credit(&mut self, node: NodeId, bytes: usize) {
         self.shard.links.set_credit(node, bytes);
     }

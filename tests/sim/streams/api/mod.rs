@@ -8,6 +8,7 @@
 
 mod errors;
 mod failover;
+mod fairness;
 mod forwarding;
 mod full_disk;
 mod inline;
@@ -88,10 +89,16 @@ impl Cluster {
 
     /// Starts a server for each shard count, and waits until they have formed a cluster.
     fn with_shards(shards: Vec<usize>, options: &str) -> Self {
+        Self::with_plan(shards, options, |_| {})
+    }
+
+    /// Like [`Self::with_shards`], in a world that `adjust` has changed.
+    fn with_plan(shards: Vec<usize>, options: &str, adjust: impl FnOnce(&mut Plan)) -> Self {
         let log = std::env::var_os("SIM_LOG").map(|_| log::print());
         let mut plan = Plan { servers: shards.len(), ..Plan::cluster(0) };
         let disk = DiskFaults { latency_max: MILLISECOND, ..DiskFaults::NONE };
         plan.world.faults = Faults { latency_max: MILLISECOND, disk, ..Faults::NONE };
+        adjust(&mut plan);
         let mut world = World::new(&plan);
         let routes: Vec<_> =
             world.machines.iter().map(|peer| format!("nats://{}:{ROUTE_PORT}", peer.ip)).collect();

@@ -152,7 +152,7 @@ impl Replica {
             let Some(progress) = self.progress(member) else { continue };
             let next = progress.next;
             let was_paused = progress.is_paused;
-            let window = if !self.is_throttled(member, shard) {
+            let window = if !self.is_throttled(member, next <= applied, shard) {
                 // A follower that keeps up gets many small messages, one per event loop iteration.
                 // A follower that is catching up gets full messages, so fewer of them suffice.
                 if next > applied { WINDOW_MESSAGES } else { CATCHUP_WINDOW_MESSAGES }
@@ -171,10 +171,9 @@ impl Replica {
         }
     }
 
-    fn is_throttled(&self, member: &Member, shard: &Shard) -> bool {
-        let peer = self.peer(member, shard);
-        peer.is_congested
-            || peer.health == DiskHealth::Congested
+    fn is_throttled(&self, member: &Member, is_catching_up: bool, shard: &Shard) -> bool {
+        shard.links.is_congested(member, self.group(), is_catching_up)
+            || self.peer(member, shard).health == DiskHealth::Congested
             || self.is_unavailable(member, shard)
     }
 
@@ -258,7 +257,7 @@ impl Replica {
         if !is_probe || !self.is_leader() || message.kind != Kind::Append {
             return true;
         }
-        if self.is_throttled(to, shard) {
+        if self.is_throttled(to, true, shard) {
             return false;
         }
         let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();

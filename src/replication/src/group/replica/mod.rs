@@ -387,7 +387,7 @@ impl Replica {
 
     fn send(&self, to: &Member, body: Body, shard: &mut Shard) {
         let head = self.envelope(to, self.consensus.term(), body);
-        shard.links.send_to(to, Priority::Control, [head].into_iter());
+        shard.links.send_to(to, self.group(), Priority::Control, [head].into_iter());
     }
 
     fn broadcast(&self, body: impl Fn() -> Body, shard: &mut Shard) {

@@ -238,7 +238,7 @@ impl Replica {
         let body = RaftBody::new(&message);
         let head = self.envelope(&to, message.term, Body::Raft(body));
         let data = message.entries.into_iter().map(|entry| entry.data);
-        shard.links.send_to(&to, priority, [head].into_iter().chain(data));
+        shard.links.send_to(&to, self.group(), priority, [head].into_iter().chain(data));
     }
 
     /// Applies committed entries, up to the bytes that `shard.budget` has left for this poll.

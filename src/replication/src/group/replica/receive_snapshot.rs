@@ -227,7 +227,8 @@ impl Replica {
         let position = self.committed_position();
         let body = Body::Transfer(id, Transfer::Request { index_min, is_repair, position });
         let head = self.envelope(&from, self.consensus.term(), body);
-        shard.links.send_to(&from, Priority::Control, [head, receiver.request()].into_iter());
+        let parts = [head, receiver.request()].into_iter();
+        shard.links.send_to(&from, self.group(), Priority::Control, parts);
         self.incoming = Some(Box::new(Incoming::new(
             from,
             id,

@@ -181,7 +181,7 @@ impl Replica {
         shard: &mut Shard,
     ) {
         let head = self.envelope(to, self.consensus.term(), Body::Transfer(id, message));
-        shard.links.send_to(to, Priority::Bulk, [head, data].into_iter());
+        shard.links.send_to(to, self.group(), Priority::Bulk, [head, data].into_iter());
     }
 
     pub(super) fn advance_outgoing(&mut self, shard: &mut Shard) {
