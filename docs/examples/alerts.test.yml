@@ -33,6 +33,20 @@ tests:
         values: 0+60x30
       - series: ringmesh_commit_latency_seconds_bucket{le="+Inf"}
         values: 0+60x30
+      - series: ringmesh_delivery_latency_seconds_bucket{le="0.05"}
+        values: 0+60x30
+      - series: ringmesh_delivery_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_delivery_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_service_latency_seconds_bucket{le="0.05"}
+        values: 0+60x30
+      - series: ringmesh_service_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_service_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_lag_seconds{kind="client"}
+        values: 0x29 5
       - series: ringmesh_store_blocking_reads_total
         values: 0+60x30
       - series: ringmesh_jetstream_lost_messages
@@ -117,6 +131,20 @@ tests:
         values: 0+60x30
       - series: ringmesh_commit_latency_seconds_bucket{le="+Inf"}
         values: 0+60x30
+      - series: ringmesh_delivery_latency_seconds_bucket{le="0.05"}
+        values: 0x30
+      - series: ringmesh_delivery_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_delivery_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_service_latency_seconds_bucket{le="0.05"}
+        values: 0x30
+      - series: ringmesh_service_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_service_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_lag_seconds{kind="client"}
+        values: 5x30
       - series: ringmesh_store_blocking_reads_total
         values: 0+6000x30
       - series: ringmesh_jetstream_lost_messages
@@ -199,4 +227,7 @@ tests:
           - { labels: '{alertname="RingmeshMissingRoutes"}', value: 1 }
           - { labels: '{alertname="RingmeshSessionAbandoned"}', value: 1 }
           - { labels: '{alertname="RingmeshRouteSheds"}', value: 1 }
+          - { labels: '{alertname="RingmeshLag"}', value: 1 }
+          - { labels: '{alertname="RingmeshSlowDeliveries"}', value: 1 }
+          - { labels: '{alertname="RingmeshSlowService"}', value: 1 }
           - { labels: '{alertname="RingmeshMetricsOmitted"}', value: 1 }

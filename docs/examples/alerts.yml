@@ -164,6 +164,24 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A full route or gateway drops messages. See /slowz.
+      - alert: RingmeshLag
+        expr: ringmesh_lag_seconds > 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A {{ $labels.kind }} of {{ $labels.instance }} is over a second behind. See /slowz.
+      - alert: RingmeshSlowDeliveries
+        expr: histogram_quantile(0.99, rate(ringmesh_delivery_latency_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Shard {{ $labels.shard }} delivers late. See /connz?sort=busy and /connz?sort=lag.
+      - alert: RingmeshSlowService
+        expr: histogram_quantile(0.99, rate(ringmesh_service_latency_seconds_bucket[2m])) > 0.25
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The p99 of {{ $labels.subject }} is above 250 ms. See /servicez?members=1.
       - alert: RingmeshMetricsOmitted
         expr: ringmesh_jetstream_metrics_omitted > 0
         for: 15m

@@ -256,6 +256,11 @@ fn a_mirror_whose_flow_control_is_denied_is_reported() {
 #[test]
 fn alert_rules_name_only_exported_metrics() {
     let cluster = Cluster::new(1, "jetstream { store_dir: {dir} }");
+    // A service has metrics from its first request on.
+    let mut member = cluster.nodes[0].client();
+    member.queue_subscribe("price", "pricing");
+    member.publish_with_reply("price", "inbox", "");
+    member.flush();
     let scrape = Scrape::of(&cluster.nodes[0]);
     let exported =
         scrape.0.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
