@@ -193,8 +193,11 @@ fn check(subject: &str, side: Side) -> Result<(), String> {
 /// Rejects the traces of a word processor or a chat program, and a list within one string. Such an
 /// entry is a valid subject that nobody uses, so as a deny rule it would deny nothing.
 fn check_typing(subject: &str) -> Result<(), String> {
+    // A visible space of another script, such as U+3000, may be part of a name.
     let is_invisible = |c: &char| {
-        (c.is_whitespace() && !c.is_ascii()) || matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}')
+        let is_at_an_end = subject.starts_with(*c) || subject.ends_with(*c);
+        (c.is_whitespace() && !c.is_ascii() && is_at_an_end)
+            || matches!(c, '\u{a0}' | '\u{200b}' | '\u{2060}' | '\u{feff}')
     };
     let cause = if subject.starts_with(TYPOGRAPHIC_QUOTES) || subject.ends_with(TYPOGRAPHIC_QUOTES)
     {
