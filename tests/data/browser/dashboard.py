@@ -80,11 +80,11 @@ def spawn(stack, command, **options):
 
 
 class Client:
-    def __init__(self, server, name, *subjects):
+    def __init__(self, server, name, *subjects, **login):
         self.socket = socket.create_connection(("127.0.0.1", server.port("client")), TIMEOUT)
         self.input, self.requests = self.socket.makefile("rb"), 0
         self.send(
-            f"CONNECT {json.dumps({'name': name, 'verbose': False, 'headers': True, 'no_responders': True})}\r\n"
+            f"CONNECT {json.dumps({'name': name, 'verbose': False, 'headers': True, 'no_responders': True, **login})}\r\n"
         )
         self.send("".join(f"SUB {subject} {subject}\r\n" for subject in subjects) + "PING\r\n")
         while self.input.readline() != b"PONG\r\n":

@@ -18,19 +18,45 @@ fn run_script(script: &str, program: &str, scene: &str) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
 }
 
-fn in_browser(scene: &str) {
+fn in_browser(script: &str, scene: &str) {
     let has_chrome = Command::new("google-chrome").arg("--version").output().is_ok();
-    run_script("dashboard.py", if has_chrome { "google-chrome" } else { "chromium" }, scene);
+    run_script(script, if has_chrome { "google-chrome" } else { "chromium" }, scene);
 }
 
 #[test]
 fn every_page_shows_a_killed_server_and_its_streams_in_a_browser() {
-    in_browser("failure");
+    in_browser("dashboard.py", "failure");
 }
 
 #[test]
 fn faults_of_streams_are_problems_in_a_browser() {
-    in_browser("faults");
+    in_browser("dashboard.py", "faults");
+}
+
+#[test]
+#[ignore = "waits until a minute's percentiles have passed"]
+fn the_culprit_of_each_delay_is_named_in_a_browser() {
+    in_browser("delays.py", "culprits");
+}
+
+#[test]
+fn missing_data_is_never_shown_as_current_in_a_browser() {
+    in_browser("delays.py", "outages");
+}
+
+#[test]
+fn rows_can_be_told_apart_and_closed_connections_found_in_a_browser() {
+    in_browser("delays.py", "lists");
+}
+
+#[test]
+fn restarted_dead_and_withheld_servers_are_told_apart_in_a_browser() {
+    in_browser("delays.py", "restarts");
+}
+
+#[test]
+fn a_slow_route_a_gateway_and_a_nats_server_member_are_shown_in_a_browser() {
+    in_browser("delays.py", "neighbours");
 }
 
 /// The status code and the body of a response.
@@ -135,7 +161,7 @@ fn the_prefix_replaces_both_of_the_exporters_namespaces() {
 #[test]
 #[ignore = "opens 10,000 connections"]
 fn nightly_the_page_stays_usable_with_1000_streams_and_10000_connections() {
-    in_browser("scale");
+    in_browser("dashboard.py", "scale");
 }
 
 #[test]

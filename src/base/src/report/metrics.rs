@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::{JetStreamAccount, JetStreamReport};
+use crate::recent::Percentiles;
 
 /// Requests one page from each shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,6 +190,8 @@ pub struct LeaderMetrics {
     pub source_count: u64,
     /// The publishes that were rejected for lack of room since this server became the leader.
     pub rejected_total: u64,
+    /// The commits of the last minute, if there were any.
+    pub commit_latency: Option<Percentiles>,
     /// What keeps the stream's applications from working.
     pub faults: StreamFaults,
     /// The sources and consumers; empty until [`MetricsRequest::Children`] requests them.
@@ -302,6 +305,31 @@ pub struct ConsumerMetrics {
     pub pending: u64,
     /// `None` unless the consumer has the option `ringmesh.dead_letter`.
     pub dead_letters: Option<DeadLetterMetrics>,
+    /// Empty unless [`MetricsRequest::Consumers`] has requested the consumer.
+    pub delays: ConsumerDelays,
+}
+
+/// How long the workers of a consumer take.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ConsumerDelays {
+    /// The times from delivery to acknowledgement in the last minute, if there were any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ack_latency: Option<Percentiles>,
+    /// The message that a worker has had for the longest time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest_job: Option<OldestJob>,
+}
+
+/// A message that is delivered, but not acknowledged.
+#[derive(Clone, Debug, Serialize)]
+pub struct OldestJob {
+    /// The message's sequence.
+    pub stream_seq: u64,
+    /// The time since its latest delivery.
+    pub age_us: u64,
+    /// The id of the pull request that got it, if that is known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pull: Option<String>,
 }
 
 /// The dead letters of a consumer.

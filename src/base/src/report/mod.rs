@@ -37,10 +37,10 @@ pub use jetstream::{
 };
 pub use link::{LinkHealth, LinkProtocol, SuspectedLink};
 pub use metrics::{
-    BlockedLetters, BrokenSources, Children, ConsumerMetrics, ConsumerPosition, DeadLetterMetrics,
-    FollowerMetrics, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
-    MetricsRequest, Placement, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics,
-    StreamFaults, StreamMetrics,
+    BlockedLetters, BrokenSources, Children, ConsumerDelays, ConsumerMetrics, ConsumerPosition,
+    DeadLetterMetrics, FollowerMetrics, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK,
+    MetricsPage, MetricsRequest, OldestJob, Placement, ReplicaHealth, ServerMetrics, SourceMetrics,
+    StoreMetrics, StreamFaults, StreamMetrics,
 };
 pub use route::{RouteReport, TransportCost, WireCounts};
 pub use service::{MemberReport, SERVICES_MAX, ServiceReport};

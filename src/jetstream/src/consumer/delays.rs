@@ -2,10 +2,12 @@
 //!
 //! None of this is persisted, so a new leader starts afresh.
 
+use ringmesh_base::report::{ConsumerDelays, OldestJob};
 use ringmesh_ring::Time;
 use serde_json::{Value, json};
 
 use super::Consumer;
+use super::state::MESSAGES_PER_STEP;
 
 impl Consumer {
     /// Measures an ACK, before it is applied.
@@ -17,16 +19,22 @@ impl Consumer {
 
     /// Adds `ack_latency` and `oldest_job` to the consumer's description.
     pub(crate) fn add_delays(&self, now: Time, info: &mut Value) {
-        if let Some(latency) = self.ack_latency.percentiles(now) {
+        let ConsumerDelays { ack_latency, oldest_job } = self.delays(now, MESSAGES_PER_STEP);
+        if let Some(latency) = ack_latency {
             info["ack_latency"] = json!(latency);
         }
-        if let Some((seq, pending)) = self.state.oldest_job() {
-            let age_us = u64::try_from((now - pending.since).as_micros()).unwrap_or(u64::MAX);
-            let mut job = json!({ "stream_seq": seq, "age_us": age_us });
-            if pending.pull != 0 {
-                job["pull"] = format!("{:08x}", pending.pull).into();
-            }
-            info["oldest_job"] = job;
+        if let Some(job) = oldest_job {
+            info["oldest_job"] = json!(job);
         }
+    }
+
+    /// Looks for the oldest job among the first `jobs_max` messages that are pending.
+    pub(crate) fn delays(&self, now: Time, jobs_max: usize) -> ConsumerDelays {
+        let oldest_job = self.state.oldest_job(jobs_max).map(|(stream_seq, pending)| OldestJob {
+            stream_seq,
+            age_us: u64::try_from((now - pending.since).as_micros()).unwrap_or(u64::MAX),
+            pull: (pending.pull != 0).then(|| format!("{:08x}", pending.pull)),
+        });
+        ConsumerDelays { ack_latency: self.ack_latency.percentiles(now), oldest_job }
     }
 }

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{
-    BlockedLetters, BrokenSources, Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics,
-    JetStreamReport, JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK,
-    MetricsPage, MetricsRequest, Placement, ReplicaHealth, ServerMetrics, SourceMetrics,
-    StoreMetrics, StreamFaults, StreamMetrics,
+    BlockedLetters, BrokenSources, Children, ConsumerDelays, ConsumerMetrics, ConsumerPosition,
+    FollowerMetrics, JetStreamReport, JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX,
+    METRICS_PAGE_WORK, MetricsPage, MetricsRequest, Placement, ReplicaHealth, ServerMetrics,
+    SourceMetrics, StoreMetrics, StreamFaults, StreamMetrics,
 };
 use ringmesh_replication::{Assignment, GroupId, Role, Status, Unhealthy};
 use ringmesh_ring::{Time, WallTime};
@@ -31,6 +31,9 @@ use crate::stream::Stream;
 
 /// The bytes that are kept of free text in a label.
 const LABEL_BYTES_MAX: usize = 256;
+/// The pending messages of each consumer among which a page looks for the oldest job. A page has
+/// hundreds of consumers, and the lowest sequences were delivered first.
+const JOBS_MAX: usize = 16;
 
 /// The page that `request` selects; `None` if this shard has reported everything.
 pub(super) fn page(
@@ -79,7 +82,11 @@ fn consumers_page(ranges: &[(u64, Range<usize>)], ctx: &Context) -> MetricsPage 
         // Leave out `direct` consumers, the internal consumers through which mirrors read.
         let listed = stream.consumers.monitored().filter(|consumer| !consumer.config.direct);
         let selected = listed.skip(range.start).take(range.len());
-        let consumers = selected.map(|consumer| consumer_metrics(consumer, date)).collect();
+        let describe = |consumer: &Consumer| ConsumerMetrics {
+            delays: consumer.delays(ctx.streams.core.now, JOBS_MAX),
+            ..consumer_metrics(consumer, date)
+        };
+        let consumers = selected.map(describe).collect();
         Some((*group, Children { consumers, sources: Vec::new() }))
     });
     MetricsPage { children: children.collect(), ..MetricsPage::default() }
@@ -273,6 +280,7 @@ fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>, core: &Core)
         followers,
         source_count: stream.inputs.sources.links().len() as u64,
         rejected_total: stream.rejections.total(),
+        commit_latency: stream.log.commits.latency.percentiles(core.now),
         faults: StreamFaults {
             rejection: stream.current_rejection(core).map(|error| label(&error.description)),
             broken_sources: broken_sources(stream),
@@ -348,6 +356,7 @@ fn consumer_metrics(consumer: &Consumer, date: WallTime) -> ConsumerMetrics {
         waiting: consumer.pulls.waiting.len() as u64,
         pending: consumer.state.cursor.num_pending,
         dead_letters: consumer.dead_letter_metrics(),
+        delays: ConsumerDelays::default(),
     }
 }
 

@@ -11,16 +11,18 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use std::rc::Rc;
 
+use ringmesh_base::recent::Percentiles;
 use ringmesh_base::report::{
-    ConsumerMetrics, FollowerMetrics, JetStreamRequest, METRICS_PAGE_WORK, MetricsPage,
-    MetricsRequest, Placement, StreamFaults, StreamMetrics,
+    ConsumerDelays, ConsumerMetrics, FollowerMetrics, JetStreamRequest, METRICS_PAGE_WORK,
+    MetricsPage, MetricsRequest, Placement, StreamFaults, StreamMetrics,
 };
+use ringmesh_ring::WallTime;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::question::{Question, Topic};
 use crate::body::{Body, JsonRenderer, Params};
-use crate::format::SERIALIZABLE;
+use crate::format::{SERIALIZABLE, time};
 use crate::inventory::{self, Inventory};
 use crate::{Monitor, Source, jsz, process};
 
@@ -34,6 +36,10 @@ const ROW_BYTES: usize = 192;
 const TEXT_BYTES_MAX: usize = 256;
 /// Longer lists are cut. Tables are not: they have a budget of bytes instead.
 const LIST_MAX: usize = 1000;
+/// The members that the services of an answer share.
+const MEMBERS_MAX: usize = 2000;
+/// The size of the latencies that an active stream or consumer adds to its row, rounded up.
+const LATENCIES_BYTES: usize = 192;
 
 /// An answer as JSON, or why there is none.
 pub(super) type Answer = Result<Rc<str>, Rc<str>>;
@@ -52,7 +58,10 @@ impl Monitor {
             Topic::Gatewayz => body(Body::Gatewayz, Value::Null).await?,
             Topic::Leafz => body(Body::Leafz, Value::Null).await?,
             Topic::Connz => body(Body::Connz, question.connz_options()).await?,
-            Topic::Servicez => body(Body::Servicez, Value::Null).await?,
+            Topic::Servicez => {
+                let all = body(Body::Servicez, json!({ "members": question.members })).await?;
+                select_services(all, question)
+            }
             Topic::Slowz => body(Body::Slowz, Value::Null).await?,
             Topic::Latencyz => {
                 let mut all = self.dispatch(Params::Latencyz { buckets: true }, JsonRenderer).await;
@@ -120,6 +129,25 @@ fn with_disk(mut varz: Value) -> Value {
     varz
 }
 
+/// Keeps the services that match, each with an equal share of `MEMBERS_MAX`. The slowest members
+/// come first.
+fn select_services(mut servicez: Value, question: &Question) -> Value {
+    let Some(services) = servicez["services"].as_array_mut() else { return servicez };
+    services.retain(|service| {
+        let names = ["account", "subject", "queue"].map(|key| service[key].as_str().unwrap_or(""));
+        question.selects(names[0], "") && question.matches(&names)
+    });
+    let share = (MEMBERS_MAX / services.len().max(1)).max(1);
+    for service in services {
+        if let Some(members) = service.get_mut("members").and_then(Value::as_array_mut) {
+            let omitted = members.len().saturating_sub(share);
+            members.truncate(share);
+            service["members_omitted"] = omitted.into();
+        }
+    }
+    servicez
+}
+
 /// The stream in the format of `/jsz`, which is also how nats-server answers.
 async fn stream(source: &dyn Source, question: &Question) -> Value {
     let request = JetStreamRequest {
@@ -138,19 +166,26 @@ async fn stream(source: &dyn Source, question: &Question) -> Value {
     let accounts = details.into_iter().map(|(id, account)| {
         json!({ "id": id, "stream_detail": account.streams.into_values().collect::<Value>() })
     });
-    json!({ "account_details": accounts.collect::<Value>() })
+    json!({ "now": time(source.clocks().wall), "account_details": accounts.collect::<Value>() })
 }
 
 /// The rows of a table, and how many matched but did not fit.
 #[derive(Serialize)]
 struct Table<'a, T> {
+    /// An answer may pass through two caches, so only its own time gives exact rates.
+    now: String,
     rows: Vec<&'a T>,
     omitted: usize,
 }
 
 /// Encodes the first rows of each account that fit into its share of the budget. `names` returns
 /// the texts of a row, starting with its account.
-fn table<T: Serialize>(rows: &[T], names: impl Fn(&T) -> Vec<&str>) -> Answer {
+fn table<T: Serialize>(
+    now: WallTime,
+    rows: &[T],
+    names: impl Fn(&T) -> Vec<&str>,
+    has_latencies: impl Fn(&T) -> bool,
+) -> Answer {
     let escaped_len = |byte: u8| match byte {
         ..b' ' => 6,
         b'"' | b'\\' => 2,
@@ -159,12 +194,12 @@ fn table<T: Serialize>(rows: &[T], names: impl Fn(&T) -> Vec<&str>) -> Answer {
     let costs = rows.iter().map(|row| {
         let names = names(row);
         let bytes: usize = names.iter().flat_map(|name| name.bytes()).map(escaped_len).sum();
-        (names[0], ROW_BYTES + bytes)
+        (names[0], ROW_BYTES + bytes + usize::from(has_latencies(row)) * LATENCIES_BYTES)
     });
     let selected = inventory::share(costs, TABLE_BYTES_MAX);
     let kept = rows.iter().zip(selected).filter_map(|(row, is_kept)| is_kept.then_some(row));
     let kept: Vec<_> = kept.collect();
-    encode(&Table { omitted: rows.len() - kept.len(), rows: kept })
+    encode(&Table { now: time(now), omitted: rows.len() - kept.len(), rows: kept })
 }
 
 /// The pages with which the shards respond to a request.
@@ -198,9 +233,10 @@ async fn catalog(source: &dyn Source, question: &Question) -> Answer {
             }
         }
     }
-    table(&rows, |row| {
+    let names: fn(&CatalogRow) -> Vec<&str> = |row| {
         [&row.account, &row.name].into_iter().chain(&row.servers).map(String::as_str).collect()
-    })
+    };
+    table(source.clocks().wall, &rows, names, |_| false)
 }
 
 #[derive(Serialize)]
@@ -216,6 +252,8 @@ struct StreamRow<'a> {
     followers: Option<Vec<FollowerRow<'a>>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     faults: Option<&'a StreamFaults>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    commit_latency: Option<Percentiles>,
 }
 
 #[derive(Serialize)]
@@ -244,7 +282,14 @@ impl<'a> StreamRow<'a> {
             consumers: stream.consumer_count,
             followers: stream.led.as_ref().map(|led| led.followers.iter().map(follower).collect()),
             faults: stream.led.as_ref().map(|led| &led.faults).filter(|faults| !faults.is_empty()),
+            commit_latency: stream.led.as_ref().and_then(|led| led.commit_latency),
         }
+    }
+
+    fn names(&self) -> Vec<&str> {
+        let followers = self.followers.iter().flatten().map(|follower| follower.name);
+        let faults = self.faults.into_iter().flat_map(StreamFaults::texts);
+        [self.account, self.name].into_iter().chain(followers).chain(faults).collect()
     }
 
     /// Whether this server leads the stream, the stream has no faults, and all of its configured
@@ -269,14 +314,10 @@ async fn streams(source: &dyn Source, question: &Question) -> Answer {
     });
     replicas.sort_unstable_by_key(|stream| stream.group);
     let mut rows: Vec<_> = replicas.iter().map(StreamRow::new).collect();
-    // Put unhealthy streams first, so that only healthy streams are left out if the table is too
-    // large.
-    rows.sort_by_key(StreamRow::is_healthy);
-    table(&rows, |row| {
-        let followers = row.followers.iter().flatten().map(|follower| follower.name);
-        let faults = row.faults.into_iter().flat_map(StreamFaults::texts);
-        [row.account, row.name].into_iter().chain(followers).chain(faults).collect()
-    })
+    // Put unhealthy streams first, and then the slowest, because rows at the end are left out if
+    // the table is too large.
+    rows.sort_by_key(|row| (row.is_healthy(), Reverse(row.commit_latency.map(|all| all.p99_us))));
+    table(source.clocks().wall, &rows, StreamRow::names, |row| row.commit_latency.is_some())
 }
 
 #[derive(Serialize)]
@@ -293,6 +334,8 @@ struct ConsumerRow<'a> {
     idle: Option<u64>,
     /// Messages that the consumer has given up on, but could not yet store as dead letters.
     blocked: u64,
+    #[serde(flatten)]
+    delays: ConsumerDelays,
 }
 
 impl<'a> ConsumerRow<'a> {
@@ -308,6 +351,7 @@ impl<'a> ConsumerRow<'a> {
             delivered: consumer.delivered.consumer_seq,
             idle: consumer.delivered.age.map(|age| age.as_secs()),
             blocked: consumer.dead_letters.map_or(0, |letters| letters.blocked),
+            delays: consumer.delays,
         }
     }
 }
@@ -333,7 +377,12 @@ async fn consumers(source: &dyn Source, question: &Question) -> Answer {
     // Put consumers with blocked dead letters first, and then the consumers that lag most, because
     // rows at the end are left out if the table is too large.
     rows.sort_by_key(|row| Reverse((row.blocked > 0, row.pending.saturating_add(row.ack_pending))));
-    table(&rows, |row| vec![row.account, row.stream, &row.name])
+    table(
+        source.clocks().wall,
+        &rows,
+        |row| vec![row.account, row.stream, &row.name],
+        |row| row.delays.ack_latency.is_some() || row.delays.oldest_job.is_some(),
+    )
 }
 
 /// Splits the consumers of many streams into requests, each small enough for a shard to answer
@@ -376,11 +425,24 @@ mod tests {
         let name = "\u{1}".repeat(255);
         let mut rows = vec![["greedy", name.as_str()]; 5000];
         rows.push(["modest", "S"]);
-        let text = table(&rows, |row| row.to_vec()).unwrap();
+        let text = table(WallTime::default(), &rows, |row| row.to_vec(), |_| false).unwrap();
         assert!(text.len() <= TABLE_BYTES_MAX && text.contains("modest"));
         let table: Value = serde_json::from_str(&text).unwrap();
         let kept = table["rows"].as_array().unwrap().len();
         assert_eq!(table["omitted"], rows.len() - kept);
+    }
+
+    #[test]
+    fn services_share_the_limit_of_members() {
+        let members = vec![0; MEMBERS_MAX];
+        let service = |subject| json!({ "account": "A", "subject": subject, "members": members });
+        let all = json!({ "services": (["a.1", "a.2", "b.1"].map(service)) });
+        let question = Question { search: "a.".into(), ..Question::about(Topic::Servicez) };
+        let half = &members[..MEMBERS_MAX / 2];
+        let selected = select_services(all, &question);
+        assert_eq!(selected["services"].as_array().unwrap().len(), 2);
+        assert_eq!(selected["services"][1]["members"], json!(half));
+        assert_eq!(selected["services"][1]["members_omitted"], half.len());
     }
 
     #[test]

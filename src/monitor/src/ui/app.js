@@ -2,9 +2,11 @@
 
 import { drawCharts, record } from "./charts.js";
 import * as details from "./details.js";
-import { Cluster, collect, originError, poll, sum } from "./model.js";
+import { collect, outage, poll } from "./feeds.js";
+import { Cluster, sum } from "./model.js";
 import * as pages from "./pages.js";
-import { badge, count, element, empty, href, hrefWith, plural, route, update } from "./view.js";
+import { slow } from "./slow.js";
+import { badge, count, element, empty, href, hrefWith, keepingFocus, note, plural, route, update } from "./view.js";
 
 const TICK_MS = 100;
 // Responses that arrive within this time are rendered together.
@@ -13,17 +15,21 @@ const TYPING_DELAY_MS = 200;
 
 // By the first part of a URL: the view, and the tab that it belongs to.
 const VIEWS = new Map([
-  ["", [pages.overview, ""]], ["server", [details.server, ""]], ["search", [pages.search, null]],
+  ["", [pages.overview, ""]], ["server", [details.server, ""]], ["search", [pages.search, null]], ["slow", [slow, "slow"]],
   ["streams", [pages.streams, "streams"]], ["stream", [details.stream, "streams"]],
   ["consumers", [pages.consumers, "consumers"]], ["consumer", [details.consumer, "consumers"]],
   ["connections", [pages.connections, "connections"]], ["connection", [details.connection, "connections"]], ["incidents", [pages.incidents, "connections"]],
-  ["services", [pages.services, "services"]], ["network", [pages.network, "network"]],
+  ["services", [pages.services, "services"]], ["service", [details.service, "services"]], ["network", [pages.network, "network"]],
 ]);
+// The views that the search field filters. From the others it searches everything.
+const LISTS = ["streams", "consumers", "connections", "incidents", "services", "network"];
 
 const byId = (id) => document.getElementById(id);
 const searchField = byId("search");
 let renderTimer = null;
 let typingTimer = null;
+// The URL to which typing has last led.
+let typedHash = null;
 let hasNewSample = false;
 
 // Adds a sample to the charts of the cluster and of each server, whichever view is open.
@@ -39,10 +45,11 @@ function recordHistory(cluster) {
 }
 
 function overallState(cluster, streams, problems) {
-  if (originError()) return { tone: "bad", label: "server unreachable" };
+  if (outage()) return problems[0][0];
   if (problems.length > 0) return { tone: problems[0][0].tone, label: plural(problems.length, "problem") };
-  const isLoading = !cluster.origin || streams.isLoading || cluster.servers.some((server) => server.state.tone === "muted");
-  return isLoading ? { tone: "muted", label: "loading" } : { tone: "good", label: "healthy" };
+  if (!cluster.origin || streams.isLoading || cluster.servers.some((server) => server.state.label === "loading")) return { tone: "muted", label: "loading" };
+  const withheld = cluster.servers.filter((server) => server.state.isWithheld).length;
+  return withheld > 0 ? { tone: "muted", label: `${plural(withheld, "server")} not shown` } : { tone: "good", label: "healthy" };
 }
 
 function render() {
@@ -51,13 +58,16 @@ function render() {
   const cluster = new Cluster();
   const streams = cluster.streams();
   const consumerCount = sum(streams, (stream) => stream.consumers) || 0;
-  const problems = pages.findProblems(cluster, streams);
-  if (hasNewSample && !originError()) recordHistory(cluster);
+  const found = pages.findProblems(cluster, streams);
+  const notices = outage() ? [pages.outageProblem(outage())] : found;
+  // A member that may not be shown is worth a notice, but nothing is wrong with it.
+  const problems = notices.filter(([state]) => !state.isWithheld);
+  if (hasNewSample) recordHistory(cluster);
   hasNewSample = false;
 
   const context = { cluster, streams, consumerCount, params, search: params.get("q")?.trim() ?? "" };
   const tabs = [
-    ["", "Overview"], ["streams", "Streams", streams.length], ["consumers", "Consumers", consumerCount],
+    ["", "Overview"], ["slow", "Slow now"], ["streams", "Streams", streams.length], ["consumers", "Consumers", consumerCount],
     ["connections", "Connections", cluster.connectionCount], ["services", "Services"], ["network", "Network"],
   ];
   update(byId("tabs"), tabs.map(([path, label, total]) =>
@@ -65,8 +75,12 @@ function render() {
   const clusterName = cluster.origin?.varz?.cluster?.name;
   update(byId("origin"), cluster.origin && (clusterName ? `${clusterName} · via ${cluster.origin.name}` : cluster.origin.name));
   update(byId("health"), badge(overallState(cluster, streams, problems)));
-  update(byId("main"), element("div", { class: "alerts" }, pages.problemList(problems)), cluster.origin ? view(context, ...names) : empty("Loading…"));
-  document.body.classList.toggle("stale", Boolean(originError()));
+  const isList = LISTS.includes(page);
+  searchField.placeholder = isList ? `Filter ${page}` : "Search names and addresses";
+  const scope = isList && context.search && note("Only this page is filtered. ", pages.more("search", { q: context.search }, "Search everything"));
+  const content = cluster.origin ? view(context, ...names) : !outage() && empty("Loading…");
+  keepingFocus(() => update(byId("main"), element("div", { class: "alerts" }, pages.problemList(notices), scope), content));
+  document.body.classList.toggle("stale", Boolean(outage()));
   document.title = [problems.length > 0 && `(${problems.length})`, names.at(-1), clusterName ?? cluster.origin?.name, "Ringmesh"].filter(Boolean).join(" · ");
   drawCharts();
 }
@@ -82,18 +96,23 @@ function onResponse(query) {
   renderTimer ??= setTimeout(refresh, RENDER_DELAY_MS);
 }
 
-// On a list, the search filters the list. Elsewhere it searches everything.
 function search() {
   const { page } = route();
-  const text = searchField.value;
-  if (page === "search" || (page !== "" && VIEWS.get(page)?.[1] === page)) location.replace(hrefWith({ q: text, page: "" }));
+  const [text, before] = [searchField.value, location.hash];
+  if (page === "search" || LISTS.includes(page)) location.replace(hrefWith({ q: text, page: "" }));
   else if (text) location.assign(href(["search"], { q: text }));
+  if (location.hash !== before) typedHash = location.hash;
 }
 
 function onNavigation(event) {
   const path = (url) => url.split("#")[1]?.split("?")[0];
   const isNewView = !event || path(event.oldURL) !== path(event.newURL);
-  if (document.activeElement !== searchField) searchField.value = route().params.get("q") ?? "";
+  // The user may have typed on since. Any other navigation, such as Back, sets the field.
+  if (location.hash !== typedHash) {
+    clearTimeout(typingTimer);
+    searchField.value = route().params.get("q") ?? "";
+  }
+  typedHash = null;
   refresh();
   if (isNewView) scrollTo(0, 0);
 }

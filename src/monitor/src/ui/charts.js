@@ -1,5 +1,6 @@
 // Time series of the last few minutes, and percentiles of an interval.
 
+import { outage } from "./feeds.js";
 import { clock, element } from "./view.js";
 
 const SAMPLES_MAX = 300;
@@ -25,6 +26,8 @@ const windowOf = (first, last) => [Math.min(first, last - WINDOW_MIN_SECONDS), l
 
 // The columns of each series by its key. The first column has the times.
 const history = new Map();
+// The time of the answer that each series was last recorded from.
+const sources = new Map();
 // The options of the charts that the current view has, and the plots that exist, by key.
 const wanted = new Map();
 const plots = new Map();
@@ -32,13 +35,18 @@ const plots = new Map();
 // A canvas keeps its colours until it is drawn again.
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => plots.forEach((plot) => plot.redraw(false)));
 
-// Adds a sample to a series, at most about once a second.
-export function record(key, values) {
+// Adds a sample to a series, at most about once a second. A view renders more often than its data
+// changes, so `at`, the time of the answer, keeps one answer from becoming several samples. Unknown
+// values are drawn as a gap.
+export function record(key, known, at) {
+  if (at && at === sources.get(key) && !outage()) return;
+  const values = outage() ? known.map(() => null) : known;
   const now = Date.now() / 1000;
   if (!history.has(key)) history.set(key, [[], ...values.map(() => [])]);
   const columns = history.get(key);
   const pause = now - columns[0].at(-1);
   if (pause < 0.8) return;
+  sources.set(key, at);
   const push = (row) => row.forEach((value, column) => {
     if (columns[column].push(Number.isFinite(value) ? value : null) > SAMPLES_MAX) columns[column].shift();
   });
@@ -72,7 +80,7 @@ export function drawCharts() {
   }
   wanted.clear();
   const expired = Date.now() / 1000 - SAMPLES_MAX;
-  for (const [key, [times]] of history) if (times.at(-1) < expired) history.delete(key);
+  for (const [key, [times]] of history) if (times.at(-1) < expired) [history, sources].forEach((map) => map.delete(key));
 }
 
 function create(parent, { labels, format, scale }) {

@@ -1,13 +1,14 @@
-// The views of one server, connection, stream or consumer.
+// The views of one server, connection, service, stream or consumer.
 
 import { chart, record } from "./charts.js";
-import { isLedBy, rate, sum } from "./model.js";
+import { outage, rate } from "./feeds.js";
+import { LATE_NANOS, isLedBy, recent, runOf, sum } from "./model.js";
 import { more, trafficCharts } from "./pages.js";
 import {
-  clientName, connectionTable, consumerTable, diskMeter, incidentTable, routeTable, secondsBetween, streamTable, version,
+  clientLink, clientName, connectionTable, consumerTable, diskMeter, failureNotes, failureText, incidentTable, isClient, lag, memberTable, routeTable, secondsBetween, streamTable, version,
 } from "./tables.js";
 import {
-  age, badge, bytes, card, count, dateTime, duration, element, empty, exact, facts, link, meter, name, note, parseDuration, perSecond, percent, plural, table, tiles,
+  age, badge, bytes, card, count, dateTime, duration, element, empty, exact, facts, hrefWith, link, meter, name, note, parseDuration, perSecond, percent, plural, table, tiles,
 } from "./view.js";
 
 const EXCERPT = 10;
@@ -18,6 +19,12 @@ function heading(trail, title, state) {
 }
 
 const missing = (isLoading, text) => element("section", {}, empty(isLoading ? "Loading…" : text));
+
+// `text` says that there is no such thing, which only holds if every server has answered.
+const absent = (rows, text) => missing(rows.isLoading, rows.failed?.length > 0 ? [...new Set(rows.failed.map(failureText))].join(" ") : text);
+
+const percentiles = (label, latency) =>
+  [label, duration(recent(latency, "p99")), latency?.count > 0 ? `last minute; median ${duration(recent(latency, "p50"))}` : "none measured in the last minute"];
 
 // Options that are unset or unlimited are left out.
 function configuration(config) {
@@ -70,7 +77,7 @@ export function server({ cluster, streams, params }, serverName = "") {
       ["Version", version(found)], ["Id", varz.server_id], ["Cluster", varz.cluster?.name], ["Tags", varz.tags?.join(", ")],
       ["I/O", varz.io && `${varz.io}, ${plural(varz.gomaxprocs, "shard")}`],
       ["Started", `${dateTime(varz.start)} (${age(secondsBetween(varz.start, varz.now))} ago)`], ["Configuration loaded", dateTime(varz.config_load_time)],
-      ["Slow consumers", exact(varz.slow_consumers)],
+      ["Slow consumers", `${exact(varz.slow_consumers)} since the start`],
     ])),
     card({ title: "Listeners and limits", half: true }, facts([
       ["Clients", listener(varz)], ["Routes", listener(varz.cluster, varz.cluster?.cluster_port)], ["Gateways", listener(varz.gateway)],
@@ -84,27 +91,40 @@ export function server({ cluster, streams, params }, serverName = "") {
     card({ id: "connections", title: "Busiest connections", aside: more("connections", { server: serverName }) },
       connectionTable(cluster.connections({ server: serverName, sort: "msgs_from" }), { limit: EXCERPT, without: ["Server"] })),
     hostedCard,
-    incidents.length > 0 && card({ id: "incidents", title: "Stalls and slow consumers" }, incidentTable(incidents, { limit: EXCERPT, without: ["Server"] })),
+    incidents.length > 0 && card({ id: "incidents", title: "Incidents" }, incidentTable(incidents, { limit: EXCERPT, without: ["Server"] })),
   ];
 }
 
-export function connection({ cluster }, serverName = "", id = "") {
+export function connection({ cluster, params }, serverName = "", id = "") {
   const rows = /^[1-9]\d{0,15}$/.test(id) && serverName ? cluster.connections({ server: serverName, cid: id }) : [];
-  const [client] = rows;
   const trail = [more("connections", {}, "Connections"), link(["server", serverName])];
+  const run = runOf(rows.answers?.[0]?.data);
+  if (run && !params.has("run")) history.replaceState(null, "", hrefWith({ run }));
+  if (run && params.has("run") && params.get("run") !== run) {
+    return [heading(trail, `Connection ${id}`), missing(false, `${serverName} has restarted since, which closed this connection. Its id may now belong to another client.`)];
+  }
+  const [client] = rows;
+  const key = `connection ${serverName} ${params.get("run") ?? run} ${id}`;
+  record(key, [client?.published, client?.received], client?.at);
+  const all = cluster.incidents(serverName);
+  const incidents = all.filter((incident) => String(incident.cid) === id && incident.run === run && isClient(incident));
+  const incidentCard = incidents.length > 0 && card({ id: "incidents", title: "Incidents" }, incidentTable(incidents, { limit: EXCERPT, without: ["Connection", "Server", "Address"] }));
+  if (!client && incidents.length > 0) return forgottenConnection(trail, incidents, incidentCard);
   if (!client) {
     const reason = cluster.isDown(serverName) ? "Its server is unavailable." : "The server does not know this connection. It keeps only the latest closed ones.";
-    return [heading(trail, `Connection ${id}`), missing(rows.isLoading, rows.failed?.[0]?.error ?? reason)];
+    return [heading(trail, `Connection ${id}`), all.isLoading ? missing(true) : absent(rows, reason)];
   }
-  const key = `connection ${serverName} ${id}`;
-  record(key, [client.published, client.received]);
   const subscriptions = client.subscriptions_list_detail ?? [];
-  const incidents = cluster.incidents(serverName).filter((incident) => incident.cid === client.cid);
+  // `client.stalls` counts how often the client was paused as a publisher.
+  const stalls = incidents.filter((incident) => incident.type === "stall").length;
+  const open = (outage() && { tone: "muted", label: "unknown" }) || (client.lag >= LATE_NANOS ? { tone: "warn", label: "slow" } : { tone: "good", label: "connected" });
   return [
-    heading(trail, clientName(client), client.stop ? { tone: "muted", label: "closed" } : { tone: "good", label: "connected" }),
+    heading(trail, clientName(client), client.stop ? { tone: "muted", label: "closed" } : open),
     tiles(
-      ["Published", count(client.in_msgs), bytes(client.in_bytes)], ["Received", count(client.out_msgs), bytes(client.out_bytes)],
-      ["Pending", bytes(client.pending_bytes), plural(client.stalls ?? 0, "stall")], ["Round trip", duration(parseDuration(client.rtt))],
+      ["Published", count(client.in_msgs), `${bytes(client.in_bytes)} in total`], ["Received", count(client.out_msgs), `${bytes(client.out_bytes)} in total`],
+      client.lag >= 0 && ["Lag", lag(client.lag), "of its oldest output"],
+      ["Pending", bytes(client.pending_bytes), stalls > 0 && plural(stalls, "stall")], ["Round trip", duration(parseDuration(client.rtt))],
+      client.lag >= 0 && ["Busy", percent(100 * client.busy), `of shard ${client.shard}; ${duration(1000 * client.busy_last_minute_us)} in the last minute`],
       ["Subscriptions", exact(client.subscriptions)],
     ),
     card({ id: "facts", title: "Connection", half: true }, facts([
@@ -112,6 +132,7 @@ export function connection({ cluster }, serverName = "", id = "") {
       ["Account", client.account ?? "$G"], ["User", client.authorized_user], ["MQTT client", client.mqtt_client],
       ["Library", [client.lang, client.version].filter(Boolean).join(" ")], ["TLS", client.tls_version && `${client.tls_version}, ${client.tls_cipher_suite}`],
       ["Connected", dateTime(client.start)], ["Last active", dateTime(client.last_activity)], ["Closed", client.stop && `${dateTime(client.stop)}: ${client.reason}`],
+      ["Paused for slow subscribers", client.stalls > 0 && plural(client.stalls, "time")],
     ])),
     card({ title: "Messages per second", half: true }, chart(key, ["published", "received"], count)),
     card({ id: "subscriptions", title: "Subscriptions" }, table([
@@ -120,7 +141,43 @@ export function connection({ cluster }, serverName = "", id = "") {
       { title: "Messages", id: "messages", sort: (row) => row.msgs, cell: (row) => exact(row.msgs), numeric: true },
     ], subscriptions, { sort: "messages", none: "None." }),
     !client.stop && client.subscriptions > subscriptions.length && note(`${exact(client.subscriptions - subscriptions.length)} more are not listed.`)),
-    incidents.length > 0 && card({ id: "incidents", title: "Stalls" }, incidentTable(incidents, { limit: EXCERPT, without: ["Connection", "Server"] })),
+    incidentCard,
+  ];
+}
+
+// A server keeps its incidents longer than its closed connections.
+function forgottenConnection(trail, incidents, incidentCard) {
+  const [last] = incidents;
+  return [
+    heading(trail, clientName(last), { tone: "muted", label: "closed" }),
+    card({ id: "facts", title: "Connection" }, facts([
+      ["Id", String(last.cid)], ["Kind", last.kind], ["Address", `${last.ip}:${last.port}`], ["Account", last.account ?? "$G"], ["User", last.authorized_user],
+      ["Closed", last.reason && `${dateTime(last.time)}: ${last.reason}`],
+    ]), note("The server keeps only the latest closed connections. This is what its incidents say.")),
+    incidentCard,
+  ];
+}
+
+export function service({ cluster }, account = "", subject = "", queue = "") {
+  // A parameter has at most 255 bytes, and the servers cut longer names.
+  const rows = account && subject ? cluster.services({ account, search: [...subject].slice(0, 60).join(""), members: true }) : [];
+  const row = rows.find((candidate) => candidate.subject === subject && candidate.queue === queue);
+  const title = heading([more("services", {}, "Services"), name(account), name(queue)], subject, row?.state);
+  const key = `service ${JSON.stringify([account, subject, queue])}`;
+  record(key, [row?.rate], row?.at);
+  if (!row) return [title, absent(rows, "There is no such service.")];
+  const members = Object.assign(row.members, { failed: rows.failed });
+  return [
+    title,
+    tiles(
+      ["Response p99", duration(row.p99), row.p50 > 0 ? `last minute; median ${duration(row.p50)}` : "none measured in the last minute"],
+      ["Responses", perSecond(count(row.rate)), `${exact(row.responses)} since the start`],
+      ["Errors", exact(row.errors), row.recentErrors > 0 ? row.state.detail : "since the start"], ["Unanswered", exact(row.unanswered), "since the start"],
+    ),
+    card({ id: "members", title: "Members" }, memberTable(members, {}),
+      row.members_omitted > 0 && note(`${exact(row.members_omitted)} faster ones are not listed.`),
+      cluster.servers.some((server) => !server.isRingmesh) && note("Members on nats-server are not measured.")),
+    card({ title: "Responses per second" }, chart(key, ["responses"], count)),
   ];
 }
 
@@ -148,27 +205,31 @@ export function stream({ cluster }, account = "", streamName = "") {
   const rows = account && streamName ? cluster.streams({ account, stream: streamName }) : [];
   const [row] = rows;
   const title = heading([more("streams", {}, "Streams"), name(account)], streamName, row?.state);
-  if (!row) return [title, missing(rows.isLoading, "There is no such stream.")];
+  const key = `stream ${JSON.stringify([account, streamName])}`;
+  if (!row) {
+    record(key, [NaN, NaN]);
+    return [title, absent(rows, "There is no such stream.")];
+  }
   const replicas = cluster.replicas(account, streamName);
   const detail = replicas.find((replica) => replica.server === row.leader) ?? replicas[0];
   const state = detail?.state ?? {};
   const consumers = cluster.consumers({ account, stream: streamName }, row.consumers ?? 0);
   const sources = [detail?.mirror, ...(detail?.sources ?? [])].filter(Boolean);
   const limit = (value, format) => (value > 0 ? `of at most ${format(value)}` : detail && "no limit");
-  const key = `stream ${JSON.stringify([account, streamName])}`;
-  record(key, [row.rate, sum(consumers, (consumer) => consumer.rate)]);
+  record(key, [row.rate, sum(consumers, (consumer) => consumer.rate)], row.at);
   return [
     title,
     tiles(
       ["Messages", exact(state.messages), limit(detail?.config?.max_msgs, count)], ["Size", bytes(state.bytes), limit(detail?.config?.max_bytes, bytes)],
-      ["Messages in", perSecond(count(row.rate))], ["Subjects", exact(detail && (state.num_subjects ?? 0))], ["Consumers", exact(state.consumer_count)],
+      ["Messages in", perSecond(count(row.rate))], detail?.shard != null && percentiles("Commit p99", row.commit_latency),
+      ["Subjects", exact(detail && (state.num_subjects ?? 0))], ["Consumers", exact(state.consumer_count)],
     ),
     card({ id: "replicas", title: "Replicas", half: true }, replicaTable(row, replicas), facts([
       ...row.faults.map(({ label, detail }) => [label[0].toUpperCase() + label.slice(1), detail]),
-      ["Created", dateTime(detail?.created)],
+      ["Shard", detail?.shard != null && `${detail.shard} of ${detail.server}`], ["Created", dateTime(detail?.created)],
       ["First message", state.messages > 0 && `${exact(state.first_seq)}, ${dateTime(state.first_ts)}`],
       ["Last message", state.messages > 0 && `${exact(state.last_seq)}, ${dateTime(state.last_ts)}`],
-    ])),
+    ]), failureNotes([...rows.failed, ...replicas.failed])),
     card({ title: "Messages per second", half: true }, chart(key, ["stored", "delivered"], count)),
     card({ id: "consumers", title: "Consumers" },
       consumerTable(consumers, { without: ["Stream", "Account"], none: row.leader ? "No consumers." : "Only a stream's leader knows its consumers." })),
@@ -182,14 +243,17 @@ export function consumer({ cluster }, account = "", streamName = "", consumerNam
   const [row] = isNamed ? cluster.streams({ account, stream: streamName }) : [];
   const replicas = isNamed ? cluster.replicas(account, streamName, consumerName) : [];
   const isWanted = (replica) => (candidate) => candidate.name === consumerName && isLedBy(replica.server, candidate);
-  const [info] = replicas.flatMap((replica) => (replica.consumer_detail ?? []).filter(isWanted(replica)));
+  const leader = replicas.find((replica) => replica.consumer_detail?.some(isWanted(replica)));
+  const info = leader?.consumer_detail.find(isWanted(leader));
   const trail = [more("streams", {}, "Streams"), name(account), link(["stream", account, streamName])];
-  if (!info) {
-    const hasNoLeader = row && !row.leader;
-    return [heading(trail, consumerName, hasNoLeader && row.state), missing(replicas.isLoading, hasNoLeader ? "Its stream has no leader." : "There is no such consumer.")];
-  }
   const key = `consumer ${JSON.stringify([account, streamName, consumerName])}`;
-  record(key, [info.num_pending, info.num_ack_pending]);
+  record(key, [info?.num_pending, info?.num_ack_pending], leader?.at);
+  if (!info) {
+    const hasNoLeader = row?.replicaState.tone === "bad";
+    return [heading(trail, consumerName, hasNoLeader && row.state), hasNoLeader ? missing(false, "Its stream has no leader.") : absent(replicas, "There is no such consumer.")];
+  }
+  const job = info.oldest_job;
+  const worker = cluster.worker(account, job);
   const position = ({ stream_seq, last_active }) =>
     `stream sequence ${exact(stream_seq)}${last_active ? `, ${age(secondsBetween(last_active, info.ts))} ago` : ""}`;
   const { max_ack_pending: unackedMax, deliver_subject: isPush } = info.config ?? {};
@@ -203,12 +267,14 @@ export function consumer({ cluster }, account = "", streamName = "", consumerNam
     heading(trail, consumerName, (blockedLetters > 0 && { tone: "bad", label: "blocked dead letters" }) || (hindrance && { tone: "warn", label: hindrance }) || row?.replicaState),
     tiles(
       ["Lag", exact(info.num_pending), "not delivered yet"], ["Unacknowledged", exact(info.num_ack_pending), unackedMax > 0 && `of at most ${exact(unackedMax)}`],
-      ["Redelivered", exact(info.num_redelivered)], ["Deliveries", exact(info.delivered.consumer_seq)],
+      ["Redelivered", exact(info.num_redelivered)], ["Deliveries", exact(info.delivered.consumer_seq), "in total"],
       isPush ? ["Subscriber", info.push_bound ? "bound" : "none"] : ["Waiting pulls", exact(info.num_waiting)],
+      leader.shard != null && percentiles("Ack p99", info.ack_latency),
+      job && ["Oldest job", duration(1000 * job.age_us), [`sequence ${exact(job.stream_seq)}`, worker.client && [", with ", clientLink(worker.client)]]],
       blockedLetters > 0 && ["Blocked dead letters", exact(blockedLetters), "no stream stores them; see the log"],
     ),
     card({ id: "facts", title: "Position", half: true }, facts([
-      ["Delivered", position(info.delivered)], ["Acknowledged up to", position(info.ack_floor)], ["End of the stream", row && `stream sequence ${exact(row.last_seq)}`],
+      ["Delivered", position(info.delivered)], ["Acknowledged up to", position(info.ack_floor)], ["End of the stream", row?.last_seq != null && `stream sequence ${exact(row.last_seq)}`],
       ["Leader", info.cluster?.leader && link(["server", info.cluster.leader])], ["Created", dateTime(info.created)],
     ])),
     card({ title: "Backlog", half: true }, chart(key, ["lag", "unacknowledged"], count)),

@@ -1,76 +1,13 @@
-// Polls `ui/data`, and merges the answers of all servers.
-//
-// A view calls `ask` for what it needs while it renders, and only that is polled. Tables are polled
-// less often as they grow, so that an open dashboard does not affect the latency that it shows.
+// Merges the answers of all servers.
 
 import { quantilesBetween } from "./charts.js";
+import { SILENCE_MS, ask, growth, isPending, outage, rate } from "./feeds.js";
 import { byText, count, duration, parseDuration, plural } from "./view.js";
 
-const TIMEOUT_MS = 5000;
-// A server that leaves a question unanswered for this long counts as unavailable.
-const SILENCE_MS = 2000;
-const INTERVAL_MAX_SECONDS = 20;
-const RETRY_MS = 300;
 // A smaller lag degrades a stream only if two consecutive reports have it.
 const BRIEF_LAG_MAX = 100;
-
-// The polled questions by their query string.
-const feeds = new Map();
-
-// The latest answers to a question, one per server; null before the first response.
-export function ask(topic, params = {}, seconds = 1) {
-  const query = String(new URLSearchParams([["topic", topic], ...Object.entries(params).filter(([, value]) => value)]));
-  if (!feeds.has(query)) feeds.set(query, { answers: null, polledAt: -Infinity });
-  const feed = Object.assign(feeds.get(query), { isWanted: true, seconds: Math.min(seconds, INTERVAL_MAX_SECONDS) });
-  return feed.answers;
-}
-
-// Runs `render`, and forgets the questions that it no longer asks.
-export function collect(render) {
-  for (const feed of feeds.values()) feed.isWanted = false;
-  render();
-  for (const [query, feed] of feeds) if (!feed.isWanted) feeds.delete(query);
-}
-
-// Sends the questions that are due, and calls `onResponse` with the query of each.
-export function poll(onResponse) {
-  for (const [query, feed] of feeds) {
-    const isIncomplete = feed.answers?.some((answer) => isPending(answer) && answer.waiting_ms < SILENCE_MS);
-    if (feed.isBusy || performance.now() < feed.polledAt + (isIncomplete ? RETRY_MS : 1000 * feed.seconds)) continue;
-    Object.assign(feed, { isBusy: true, polledAt: performance.now() });
-    load(query, feed).then(() => (feed.error = null), (error) => (feed.error = error)).finally(() => {
-      feed.isBusy = false;
-      onResponse(query);
-    });
-  }
-}
-
-async function load(query, feed) {
-  // Unlike the page's own URL, this one has no credentials, which `fetch` would reject.
-  const url = new URL(`ui/data?${query}`, location.origin + location.pathname);
-  const response = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS), cache: "no-store" });
-  if (!response.ok) throw new Error(`status ${response.status}`);
-  const { server, servers } = await response.json();
-  const earlier = new Map(feed.answers?.map((answer) => [answer.name, answer]));
-  for (const answer of servers) {
-    answer.isOrigin = answer.name === server;
-    answer.at = answer.data?.now ? Date.parse(answer.data.now) : Date.now() - answer.age_ms;
-    // Rates need the previous sample, and the server may have returned the same one again.
-    const last = earlier.get(answer.name);
-    answer.before = last?.data && Math.abs(answer.at - last.at) > 400 ? { data: last.data, at: last.at } : last?.before;
-  }
-  feed.answers = servers.sort((a, b) => byText(a.name, b.name));
-}
-
-const isPending = (answer) => answer.connected && answer.age_ms == null;
-
-// Why the server of this page does not respond; undefined if it does.
-export const originError = () => feeds.get("topic=varz")?.error;
-
-// The rate of a counter between an answer and the previous one; NaN after a restart.
-export function rate(answer, before, after) {
-  return after >= before ? (after - before) / ((answer.at - answer.before.at) / 1000) : NaN;
-}
+// A connection that is this late is a problem. `/slowz` has the same limit.
+export const LATE_NANOS = 1e9;
 
 // The sum of the values that are known; NaN if none is.
 export function sum(rows, value) {
@@ -78,21 +15,45 @@ export function sum(rows, value) {
   return known.length ? known.reduce((a, b) => a + b) : NaN;
 }
 
+// The highest of the values that are known; NaN if none is.
+export function highest(rows, value = (row) => row) {
+  const known = rows.map(value).filter(Number.isFinite);
+  return known.length ? known.reduce((a, b) => Math.max(a, b)) : NaN;
+}
+
+// Keeps some rows, and what is known about the whole list.
+export const filtered = (rows, isKept) => Object.assign(rows.filter(isKept), { isLoading: rows.isLoading, omitted: rows.omitted, failed: rows.failed });
+
+// A percentile of the last minute in nanoseconds; NaN without a sample.
+export const recent = (latency, percentile) => (latency?.count > 0 ? 1000 * latency[`${percentile}_us`] : NaN);
+
+// Tells the runs of a server apart, because each numbers its connections from 1.
+export const runOf = (data) => data?.server_id?.slice(-8);
+
 export const matches = (search, ...names) => names.some((name) => String(name ?? "").toLowerCase().includes(search.toLowerCase()));
 const keyOf = (...names) => JSON.stringify(names);
 const index = (rows, key) => new Map((rows ?? []).map((row) => [key(row), row]));
 
 const state = (tone, label, detail) => ({ tone, label, detail, rank: ["good", "muted", "warn", "bad"].indexOf(tone) });
 
+// Each refusal of audience.rs ends with this remedy.
+export const isWithheld = ({ error }) => /set http_users here/.test(error ?? "");
+
 function serverState(answer, health) {
   if (!answer.connected) return { ...state("bad", "offline", "is offline"), isDown: true };
+  if (isWithheld(answer)) return { ...state("muted", "not shown", `is connected, but not shown: it ${answer.error}`), isWithheld: true };
   if (answer.error === "no response" || answer.waiting_ms >= SILENCE_MS) {
     return { ...state("bad", "not responding", "is connected, but does not respond"), isDown: true };
   }
   if (answer.error) return state("warn", "no data", `cannot be shown: ${answer.error}`);
-  if (!answer.data || !health) return state("muted", "loading");
-  return health.status === "ok" ? state("good", "healthy") : state("warn", "unhealthy", `is unhealthy: ${health.error ?? health.status}`);
+  if (answer.data && health?.error) return state("warn", "no health check", `has no health check: ${health.error}`);
+  if (!answer.data || !health?.data) return state("muted", "loading");
+  const { status, error } = health.data;
+  return status === "ok" ? state("good", "healthy") : state("warn", "unhealthy", `is unhealthy: ${error ?? status}`);
 }
+
+// Figures may be shown with their age, but while the page's server is away nothing is known to be well.
+const present = (known) => (outage() && known.tone === "good" ? state("muted", "unknown") : known);
 
 // What keeps the applications of a stream from working, whatever the state of its replicas.
 function faultStates({ rejection, broken_sources: sources, blocked_letters: letters } = {}) {
@@ -105,13 +66,31 @@ function faultStates({ rejection, broken_sources: sources, blocked_letters: lett
 }
 
 // nats-server reports no state, and lists only the peers that are connected.
-function pairState({ state: name = "connected", missing, expected }) {
-  return name === "partial" ? state("bad", `${missing} of ${expected} missing`) : linkState(name);
+function pairState({ state: name = "connected", missing, expected }, delay) {
+  return name === "partial" ? state("bad", `${missing} of ${expected} missing`) : linkState(name, delay);
 }
 
-function linkState(name = "connected") {
-  return state({ connected: "good", suspected: "warn" }[name] ?? "bad", name);
+function linkState(name = "connected", delay = 0) {
+  if (name === "connected" && delay >= LATE_NANOS) return state("warn", "slow", duration(delay));
+  return present(state({ connected: "good", suspected: "warn" }[name] ?? "bad", name));
 }
+
+// The worst round trip and lag of the connections to a peer. Each account uses one connection of a
+// pool, so the others look fine while one is congested.
+function delays(connections) {
+  const [rtt, lag] = [highest(connections, ({ rtt }) => parseDuration(rtt)), highest(connections, ({ lag_us }) => 1000 * lag_us)];
+  return { rtt, lag, delay: highest([rtt, lag]) };
+}
+
+// The dashboard sends PINGs only on routes. Another link's round trip may be minutes old, so its lag
+// says more about the present.
+function linkDelays(connection) {
+  const timing = delays(connection ? [connection] : []);
+  return timing.lag >= 0 ? { ...timing, delay: timing.lag } : timing;
+}
+
+const QUANTILES = [0.5, 0.99, 0.999];
+const stageOf = (latencyz, name) => latencyz?.stages.find(({ stage }) => stage === name);
 
 // The servers, and through its methods everything on them, as of one rendering.
 export class Cluster {
@@ -119,18 +98,18 @@ export class Cluster {
   static replicatedStreams = 0;
 
   constructor() {
+    const varzs = ask("varz") ?? [];
     const health = index(ask("healthz", {}, Math.max(2, Cluster.replicatedStreams / 1000)), (answer) => answer.name);
     const latency = index(ask("latencyz"), (answer) => answer.name);
-    this.servers = (ask("varz") ?? []).map((answer) => {
-      const status = serverState(answer, health.get(answer.name)?.data);
+    this.servers = varzs.map((answer) => {
+      const status = serverState(answer, health.get(answer.name));
       const varz = status.isDown ? null : answer.data;
       // The counters of clients leave out replication and other traffic between servers.
-      const traffic = (way, unit) => {
-        const value = (sample) => sample?.[`${way}_client_${unit}`] ?? sample?.[`${way}_${unit}`];
-        return rate(answer, value(answer.before?.data), value(varz));
-      };
+      const counter = (sample, way, unit) => sample?.[`${way}_client_${unit}`] ?? sample?.[`${way}_${unit}`];
+      const traffic = (way, unit) => rate(answer, counter(answer.before?.data, way, unit), counter(varz, way, unit));
       return {
-        name: answer.name, isRingmesh: answer.ringmesh, isOrigin: answer.isOrigin, state: status, varz,
+        name: answer.name, isRingmesh: answer.ringmesh, isOrigin: answer.isOrigin, state: present(status), varz,
+        hasTraffic: Boolean(varz) && growth("traffic", answer, [counter(varz, "in", "msgs") + counter(varz, "out", "msgs")])[0] > 0,
         waits: ((varz && health.get(answer.name)?.data?.waits) ?? []).map((detail) => state("warn", "waiting stream", detail)),
         latency: varz && latency.get(answer.name),
         messagesIn: traffic("in", "msgs"), messagesOut: traffic("out", "msgs"),
@@ -138,10 +117,37 @@ export class Cluster {
       };
     });
     this.byName = index(this.servers, (server) => server.name);
+    this.addMissingServers();
     this.origin = this.servers.find((server) => server.isOrigin);
     this.hasJetStream = this.servers.some((server) => server.varz?.jetstream?.config);
     this.connectionCount = sum(this.servers, (server) => server.varz?.connections);
     Cluster.replicatedStreams = Math.max(0, ...this.servers.map((server) => server.varz?.jetstream?.stats?.ha_assets ?? 0));
+  }
+
+  // A server that has restarted knows only the members that it has reached since. The others may
+  // still know a missing one by name, and otherwise its configured URL stands for it.
+  addMissingServers() {
+    const meshes = this.answers("routez", {}, this.routeSeconds());
+    const known = meshes.flatMap(({ data }) => data.mesh ?? []).filter((member) => member.name);
+    const add = (name, detail) => {
+      const server = { name, isRingmesh: true, waits: [], state: { ...state("bad", detail ? "not connected" : "offline", detail ?? "is offline"), isDown: true } };
+      this.servers.push(server);
+      this.byName.set(name, server);
+    };
+    const origin = meshes.find((answer) => answer.isOrigin);
+    for (const { name } of known) {
+      if (!origin || this.byName.has(name)) continue;
+      add(name, known.some((member) => member.name === name && member.actual > 0) ? `is not connected to ${origin.name}` : undefined);
+    }
+    // Two servers may spell the address of a third differently, so the URLs are also counted.
+    const unreached = (origin?.data.mesh ?? []).filter((member) => !member.name && member.actual === 0);
+    const missing = this.servers.filter((server) => server.state.isDown && !origin?.data.mesh?.some(({ name }) => name === server.name));
+    const unknown = unreached.filter(({ url }) => !known.some((member) => member.url === url));
+    if (!meshes.isLoading) for (const { url } of unknown.slice(0, Math.max(0, unreached.length - missing.length))) add(url.replace(/^.*(\/\/|@)|\/$/g, ""));
+  }
+
+  routeSeconds() {
+    return this.servers.length > 9 ? 5 : 1;
   }
 
   isDown(name) {
@@ -159,21 +165,29 @@ export class Cluster {
   // Merges the rows that `rowsOf` finds in each answer.
   rows(topic, params, seconds, rowsOf) {
     const answers = this.answers(topic, params, seconds);
-    const rows = answers.flatMap((answer) => rowsOf(answer).map((row) => ({ ...row, server: answer.name })));
+    const rows = answers.flatMap((answer) => rowsOf(answer).map((row) => ({ ...row, server: answer.name, run: runOf(answer.data), at: answer.at })));
     const omitted = sum(answers, (answer) => answer.data.omitted) || 0;
     return Object.assign(rows, { isLoading: answers.isLoading, failed: answers.failed, omitted, answers });
   }
 
   // Percentiles of a stage since the previous poll.
   latency(stage, servers = this.servers) {
-    const buckets = (data) => data.stages.find((candidate) => candidate.stage === stage)?.buckets ?? [];
-    const sampled = servers.map((server) => server.latency).filter((answer) => answer?.data && answer.before);
-    return quantilesBetween(sampled.map(({ before, data }) => [buckets(before.data), buckets(data)]), [0.5, 0.99, 0.999]);
+    const isActive = (server) => stage !== "delivery" || server.messagesIn > 0 || server.messagesOut > 0;
+    const sampled = servers.filter(isActive).map((server) => server.latency).filter((answer) => answer?.data && answer.before);
+    const buckets = (data) => stageOf(data, stage)?.buckets ?? [];
+    return quantilesBetween(sampled.map(({ before, data }) => [buckets(before.data), buckets(data)]), QUANTILES);
+  }
+
+  // Percentiles of a stage in the last minute. Servers without clients' traffic are left out of the
+  // deliveries, which would otherwise be those of the dashboard's own questions.
+  recentLatency(stage, servers = this.servers) {
+    const active = servers.filter((server) => stage !== "delivery" || server.hasTraffic);
+    return quantilesBetween(active.map(({ latency }) => [[], stageOf(latency?.data, stage)?.last_minute?.buckets ?? []]), QUANTILES);
   }
 
   // One row for each server and each of its peers.
   routes() {
-    return this.rows("routez", {}, this.servers.length > 9 ? 5 : 1, (answer) => {
+    return this.rows("routez", {}, this.routeSeconds(), (answer) => {
       const { routes, mesh } = answer.data;
       const before = index(answer.before?.data.routes, (route) => route.rid);
       // nats-server lists only the routes that exist.
@@ -181,9 +195,11 @@ export class Cluster {
       return peers.map((peer) => {
         const own = routes.filter((route) => route.remote_id === peer.id);
         const traffic = (field) => sum(own, (route) => rate(answer, before.get(route.rid)?.[field], route[field]));
+        const timing = delays(own);
+        const status = pairState(peer, timing.delay);
         return {
-          peer: peer.name || peer.url, state: pairState(peer), stateSeconds: (Date.parse(answer.data.now) - Date.parse(peer.since)) / 1000,
-          connections: own.length, rtt: Math.min(...own.map((route) => parseDuration(route.rtt)).filter(Number.isFinite)),
+          ...timing, peer: peer.name || peer.url, isNamed: Boolean(peer.name), state: status, cids: own.map((route) => route.rid), connections: own.length,
+          stateSeconds: status.label === "slow" ? NaN : (Date.parse(answer.data.now) - Date.parse(peer.since)) / 1000,
           pending: sum(own, (route) => route.pending_size), sent: traffic("out_msgs"), bytesSent: traffic("out_bytes"),
           compression: own[0]?.compression,
         };
@@ -201,9 +217,10 @@ export class Cluster {
       const clusters = [...new Set([...configured, ...outbound.keys(), ...inbound.keys()])].filter((name) => name !== answer.data.name);
       return clusters.map((cluster) => {
         const connection = outbound.get(cluster)?.connection;
+        const timing = linkDelays(connection);
         return {
-          cluster, connection, inbound: inbound.get(cluster)?.length ?? 0,
-          state: linkState(connection ? outbound.get(cluster).state : "not connected"),
+          ...timing, cluster, connection, cids: [connection?.cid], inbound: inbound.get(cluster)?.length ?? 0,
+          state: linkState(connection ? outbound.get(cluster).state : "not connected", timing.delay),
           sent: rate(answer, before.get(cluster)?.connection.out_msgs, connection?.out_msgs),
         };
       });
@@ -215,8 +232,8 @@ export class Cluster {
     return this.rows("leafz", {}, this.scanSeconds(), (answer) => {
       const before = index(answer.before?.data.leafs, (leaf) => leaf.id);
       return (answer.data.leafs ?? []).map((leaf) => ({
-        ...leaf,
-        state: linkState(leaf.state),
+        ...leaf, ...linkDelays(leaf), cids: [leaf.id],
+        state: linkState(leaf.state, linkDelays(leaf).delay),
         received: rate(answer, before.get(leaf.id)?.in_msgs, leaf.in_msgs),
         sent: rate(answer, before.get(leaf.id)?.out_msgs, leaf.out_msgs),
       }));
@@ -229,13 +246,15 @@ export class Cluster {
   }
 
   connections(params) {
-    const rows = this.rows("connz", params, this.scanSeconds(), (answer) => {
+    const rows = this.rows("connz", params, params.sort === "stop" ? 5 : this.scanSeconds(), (answer) => {
       const before = index(answer.before?.data.connections, (connection) => connection.cid);
       const isMatch = ({ name, account, authorized_user, mqtt_client, ip, port, cid }) =>
         answer.ringmesh || matches(params.search ?? "", name, account, authorized_user, mqtt_client, `${ip}:${port}`, cid);
       return (answer.data.connections ?? []).filter(isMatch).map((connection) => ({
         ...connection,
         now: answer.data.now,
+        lag: connection.stop ? NaN : 1000 * connection.lag_us,
+        busy: rate(answer, before.get(connection.cid)?.busy_us, connection.busy_us) / 1e6,
         published: rate(answer, before.get(connection.cid)?.in_msgs, connection.in_msgs),
         received: rate(answer, before.get(connection.cid)?.out_msgs, connection.out_msgs),
       }));
@@ -244,25 +263,46 @@ export class Cluster {
     return rows;
   }
 
+  // The client that holds a consumer's oldest job; it may be on any server.
+  worker(account, job) {
+    const rows = job?.pull ? this.connections({ account, pull: job.pull }) : [];
+    // A server that does not know the parameter lists all its clients.
+    return { client: rows.find((row) => row.shard != null), isLoading: rows.isLoading };
+  }
+
   incidents(server) {
-    return this.rows("slowz", { server }, 3, (answer) => answer.data.incidents);
+    return this.rows("slowz", { server }, 3, ({ data }) =>
+      data.incidents.map((incident) => ({ ...incident, lag: 1000 * incident.lag_us, ageSeconds: (Date.parse(data.now) - Date.parse(incident.time)) / 1000 })));
   }
 
   // One row for each service. Percentiles cannot be merged, so they are those of the slowest server.
-  services() {
+  services(params = {}) {
     const merged = new Map();
-    const rows = this.rows("servicez", {}, 2, (answer) => {
+    const rows = this.rows("servicez", params, params.members ? this.scanSeconds() : 2, (answer) => {
       const key = (service) => keyOf(service.account, service.subject, service.queue);
       const before = index(answer.before?.data.services, key);
-      return answer.data.services.map((service) => ({ ...service, key: key(service), rate: rate(answer, before.get(key(service))?.responses, service.responses) }));
+      return answer.data.services.map((service) => ({
+        ...service, key: key(service), rate: rate(answer, before.get(key(service))?.responses, service.responses),
+        ...faults(key(service), answer, service, service.last_minute?.count),
+        members: (service.members ?? []).map((member) => ({
+          ...member, ...faults(keyOf(key(service), member.cid), answer, member, member.p50_us > 0 ? member.responses : 0),
+          server: answer.name, run: runOf(answer.data), p50: 1000 * member.p50_us || NaN, p99: 1000 * member.p99_us || NaN,
+        })),
+      }));
     });
     for (const row of rows) merged.set(row.key, [...(merged.get(row.key) ?? []), row]);
-    const services = [...merged.values()].map((parts) => ({
-      ...parts[0],
-      responses: sum(parts, (part) => part.responses), unanswered: sum(parts, (part) => part.unanswered), rate: sum(parts, (part) => part.rate),
-      p50: 1000 * Math.max(...parts.map((part) => part.p50_us)), p99: 1000 * Math.max(...parts.map((part) => part.p99_us)),
-    }));
-    return Object.assign(services, { isLoading: rows.isLoading });
+    const services = [...merged.values()].map((parts) => {
+      const totals = ["responses", "errors", "unanswered", "rate", "recentResponses", "recentErrors", "recentUnanswered", "members_omitted"];
+      const service = {
+        ...parts[0], ...Object.fromEntries(totals.map((field) => [field, sum(parts, (part) => part[field])])),
+        p50: highest(parts, (part) => recent(part.last_minute, "p50")), p99: highest(parts, (part) => recent(part.last_minute, "p99")),
+        members: withStates(parts.flatMap((part) => part.members)),
+      };
+      const own = responderState(service);
+      const hasSlowMember = own.tone !== "bad" && service.members.some((member) => member.state.label === "slow");
+      return { ...service, state: hasSlowMember ? state("warn", "slow member") : own };
+    });
+    return Object.assign(services, { isLoading: rows.isLoading, failed: rows.failed });
   }
 
   // The streams of the catalog, with the state that their leaders report.
@@ -272,9 +312,9 @@ export class Cluster {
     const catalog = keeper ? this.rows("catalog", { ...params, server: keeper.name }, 5, (answer) => answer.data.rows) : [];
     const reports = this.rows("streams", params, Math.max(1, catalog.length / 500), (answer) => {
       const before = index(answer.before && streamRows(answer.name, answer.before.data, params), (row) => keyOf(row.account, row.name));
-      const growth = (row) => rate(answer, before.get(keyOf(row.account, row.name))?.last_seq, row.last_seq);
+      const speed = (row) => rate(answer, before.get(keyOf(row.account, row.name))?.last_seq, row.last_seq);
       const earlier = (row) => before.get(keyOf(row.account, row.name))?.followers;
-      return streamRows(answer.name, answer.data, params).map((row) => ({ ...row, rate: growth(row), earlier: earlier(row) }));
+      return streamRows(answer.name, answer.data, params).map((row) => ({ ...row, rate: speed(row), earlier: earlier(row) }));
     });
     const found = new Map(catalog.map((placement) => [keyOf(placement.account, placement.name), { placement }]));
     for (const report of reports) {
@@ -287,7 +327,7 @@ export class Cluster {
     const complete = new Set(reports.answers.filter((answer) => !answer.data.omitted).map((answer) => answer.name));
     const rows = [...found.values()].map((parts) => this.stream(parts, complete));
     const omitted = Math.max(catalog.omitted ?? 0, reports.omitted);
-    return Object.assign(rows, { isLoading: reports.isLoading || catalog.isLoading, failed: reports.failed, omitted });
+    return Object.assign(rows, { isLoading: reports.isLoading || catalog.isLoading, failed: [...reports.failed, ...(catalog.failed ?? [])], omitted });
   }
 
   // A leader notices a dead follower only after a timeout, so the state of the servers overrides
@@ -312,7 +352,7 @@ export class Cluster {
     if (2 * online.length <= members.length) row.state = state("bad", "unavailable");
     else if (lacksLeader) row.state = state("bad", "no leader");
     else if (isImpaired || members.some((member) => member.state.tone === "warn")) row.state = state("warn", "degraded");
-    else row.state = leader ? state("good", "healthy") : state("muted", "unknown");
+    else row.state = leader ? present(state("good", "healthy")) : state("muted", "unknown");
     row.replicaState = row.state;
     row.faults = faultStates(report?.faults);
     if (row.state.tone !== "bad") row.state = row.faults[0] ?? row.state;
@@ -333,6 +373,33 @@ export class Cluster {
   replicas(account, stream, consumer) {
     return this.rows("stream", { account, stream, consumer }, 1, ({ data }) => jszStreams(data, { account, stream }));
   }
+}
+
+// What has gone wrong lately for a service or a member, whose counters are totals. A page that has
+// just opened has seen no growth yet, but if all responses were errors, so were the `lastMinute` ones.
+function faults(key, answer, { responses, errors, unanswered }, lastMinute = 0) {
+  const [recentResponses, recentErrors, recentUnanswered] = growth(key, answer, [responses, errors, unanswered]);
+  if (recentResponses > 0) return { recentResponses, recentErrors, recentUnanswered };
+  return { recentResponses: lastMinute, recentErrors: errors === responses ? lastMinute : 0, recentUnanswered };
+}
+
+function responderState({ recentResponses, recentErrors, recentUnanswered }) {
+  const share = `${Math.ceil((100 * recentErrors) / recentResponses)}% of its recent responses are errors`;
+  if (recentErrors > 0) return 2 * recentErrors >= recentResponses ? state("bad", "failing", share) : state("warn", "errors", share);
+  if (recentUnanswered > 0) return state("warn", "unanswered", `${plural(recentUnanswered, "recent request")} got no response`);
+  return recentResponses > 0 ? present(state("good", "responding")) : state("muted", "idle");
+}
+
+// Marks the members whose median is several times that of a typical one. Below a few milliseconds,
+// such ratios are noise.
+function withStates(members) {
+  const medians = members.map((member) => member.p50).filter(Number.isFinite).sort((a, b) => a - b);
+  const typical = medians[Math.floor((medians.length - 1) / 2)];
+  return members.map((member) => {
+    const own = responderState(member);
+    const isSlow = member.p50 > 3 * typical && member.p50 > typical + 5e6;
+    return { ...member, state: isSlow && own.tone !== "bad" ? state("warn", "slow") : own };
+  });
 }
 
 // The streams of a `/jsz` response that pass the parameters `account` and `stream`.

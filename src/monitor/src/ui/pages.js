@@ -1,14 +1,18 @@
 // The views of the whole cluster. Each takes the context that `render` in app.js builds.
 
 import { LOGARITHMIC, chart } from "./charts.js";
-import { matches, sum } from "./model.js";
+import { failures, outage } from "./feeds.js";
+import { LATE_NANOS, filtered, matches, sum } from "./model.js";
 import {
-  CONNECTION_ORDERS, connectionTable, consumerTable, gatewayTable, graph, incidentTable, leafTable, routeTable, serverTable, serviceTable, streamTable,
+  CONNECTION_ORDERS, clientLink, closedTable, connectionTable, consumerTable, failureNotes, gatewayTable, graph, incidentTable, isClient, leafTable,
+  routeTable, serverTable, serviceLink, serviceTable, streamTable,
 } from "./tables.js";
-import { badge, bytes, card, choices, count, duration, element, empty, exact, href, link, perSecond, plural, tiles, toned } from "./view.js";
+import { badge, bytes, card, choices, clock, count, duration, element, empty, exact, href, link, note, perSecond, plural, tiles, toned } from "./view.js";
 
 const EXCERPT = 5;
 const PROBLEMS_MAX = 6;
+// `/slowz` repeats the incident of a lasting lag every 30 s.
+export const INCIDENT_SECONDS = 35;
 const STREAM_PROBLEMS = ["unavailable", "no leader", "rejects publishes", "broken mirror", "broken source", "blocked dead letters", "degraded"];
 
 export const STAGES = [
@@ -49,12 +53,33 @@ export function findProblems(cluster, streams) {
     problems.push([stateOf(affected[0]), [all, ": ", names.flat(3), affected.length > 3 && ", …"]]);
   }
   // The routes to an unavailable server would only repeat that it is.
-  const routes = cluster.routes().filter((route) => route.state.tone === "bad" && !cluster.isDown(route.peer));
+  const isAnyDown = cluster.servers.some((server) => server.state.isDown);
+  const routes = cluster.routes().filter((route) => (route.isNamed ? !cluster.isDown(route.peer) : !isAnyDown));
   const links = [...routes.map((route) => [route, "Routes", route.peer]), ...cluster.gateways().map((gateway) => [gateway, "Gateway", gateway.cluster])];
-  for (const [{ state, server }, kind, peer] of links.filter(([{ state }]) => state.tone === "bad")) {
-    problems.push([state, [more("network", {}, kind), ` from ${server} to ${peer}`]]);
+  for (const [{ state, server }, kind, peer] of links.filter(([{ state }]) => state.tone === "bad" || state.label === "slow")) {
+    problems.push([state, [more("network", {}, kind), ` from ${server} to ${peer}`, state.detail && `: ${state.detail}`]]);
+  }
+  // Sorting all connections by their lag is costly, so it is done only after an incident.
+  const hasLagged = cluster.incidents().some((incident) => isClient(incident) && incident.type === "lag" && incident.ageSeconds < INCIDENT_SECONDS);
+  const late = hasLagged ? cluster.connections({ sort: "lag" }).filter((client) => client.lag >= LATE_NANOS).sort((a, b) => b.lag - a.lag) : [];
+  if (late.length > 0) {
+    const others = late.length > 1 && [", and ", more("slow", {}, `${exact(late.length - 1)} more`)];
+    problems.push([{ tone: "warn", label: "slow client", rank: 2 }, [clientLink(late[0]), ` is ${duration(late[0].lag)} behind`, others]]);
+  }
+  for (const service of cluster.services().filter(({ state }) => state.tone === "bad")) {
+    problems.push([service.state, [serviceLink(service), `: ${service.state.detail}`]]);
+  }
+  for (const [topic, reason] of failures()) {
+    problems.push([{ tone: "warn", label: "no data", rank: 2 }, [`The request for "${topic}" has failed (${reason}), so the page is incomplete.`]]);
   }
   return problems.sort(([a], [b]) => b.rank - a.rank);
+}
+
+// The only problem that is known while the page's server gives no data.
+export function outageProblem({ status, origin = "The server", loadedAt }) {
+  const [label, cause] = status === 401 ? ["login required", "requires a login: reload the page"]
+    : status ? ["server error", `responds with status ${status}`] : ["server unreachable", "does not respond"];
+  return [{ tone: "bad", label }, [`${origin} ${cause}`, loadedAt && `; data from ${clock(loadedAt)}`]];
 }
 
 export function problemList(problems) {
@@ -68,36 +93,48 @@ export function overview({ cluster, streams, consumerCount, params }) {
   const total = (field) => sum(servers, (server) => server[field]);
   const down = servers.filter((server) => server.state.isDown).length;
   const impaired = streams.filter((stream) => ["warn", "bad"].includes(stream.state.tone)).length;
-  const [p50, p99] = cluster.latency("delivery");
-  const services = cluster.services();
+  const [p50, p99] = cluster.recentLatency("delivery");
+  const withheld = servers.filter((server) => server.state.isWithheld).length;
+  const availability = down ? toned("bad", `${down} unavailable`) : withheld ? `all online, ${withheld} not shown` : "all online";
+  const slowConsumers = sum(servers, (server) => server.varz?.slow_consumers);
+  const services = cluster.services({ members: true });
   const incidents = cluster.incidents();
   const leafs = sum(servers, (server) => server.varz?.leafnodes);
   return [
     tiles(
-      ["Servers", `${servers.length - down} of ${servers.length}`, down ? toned("bad", `${down} unavailable`) : "all online"],
-      ["Connections", exact(cluster.connectionCount), leafs > 0 ? plural(leafs, "leaf node") : `${count(sum(servers, (server) => server.varz?.slow_consumers))} slow consumers`],
+      outage() ? ["Servers", `? of ${servers.length}`, "unknown"] : ["Servers", `${servers.length - down} of ${servers.length}`, availability],
+      ["Connections", exact(cluster.connectionCount), leafs > 0 ? plural(leafs, "leaf node") : `${plural(slowConsumers, "slow consumer")} since the start`],
       ["Messages in", perSecond(count(total("messagesIn"))), perSecond(bytes(total("bytesIn")))],
       ["Messages out", perSecond(count(total("messagesOut"))), perSecond(bytes(total("bytesOut")))],
-      ["Delivery p99", duration(p99), `median ${duration(p50)}`],
+      ["Delivery p99", duration(p99), p50 > 0 ? `last minute; median ${duration(p50)}` : "no traffic measured"],
       cluster.hasJetStream && ["Streams", exact(streams.length), impaired ? toned("warn", `${exact(impaired)} impaired`) : `${bytes(sum(streams, (stream) => stream.bytes) || 0)} stored`],
     ),
     card({ id: "servers", title: "Servers" }, serverTable(cluster, servers, {})),
     trafficCharts("", params),
     cluster.hasJetStream && [
       card({ id: "streams", title: "Streams", aside: more("streams"), half: true },
-        streamTable(streams, { limit: EXCERPT, without: ["Account", "Consumers", "Size", "In/s"] })),
+        streamTable(streams, { limit: EXCERPT, without: ["Account", "Consumers", "Size", "In/s", "Commit p99"] })),
       card({ id: "consumers", title: "Consumers with most lag", aside: more("consumers"), half: true },
-        consumerTable(cluster.consumers({}, consumerCount), { limit: EXCERPT, without: ["Account", "Redelivered", "Waiting pulls", "Last delivery"] })),
+        consumerTable(cluster.consumers({}, consumerCount), { limit: EXCERPT, without: ["Account", "Redelivered", "Ack p99", "Waiting pulls", "Last delivery"] }),
+        unlistedConsumers(streams)),
     ],
     services.length > 0 && card({ id: "services", title: "Services", aside: more("services") }, serviceTable(services, { limit: EXCERPT })),
-    incidents.length > 0 && card({ id: "incidents", title: "Stalls and slow consumers", aside: more("incidents") }, incidentTable(incidents, { limit: EXCERPT })),
+    incidents.length > 0 && card({ id: "incidents", title: "Incidents", aside: more("incidents") }, incidentTable(incidents, { limit: EXCERPT })),
   ];
 }
 
-const filtered = (rows, isKept) => Object.assign(rows.filter(isKept), { isLoading: rows.isLoading, omitted: rows.omitted, failed: rows.failed });
+// Only a stream's leader knows its consumers.
+function unlistedConsumers(streams) {
+  const affected = streams.filter((stream) => !stream.leader && stream.consumers !== 0 && !streams.isLoading);
+  const names = affected.slice(0, 3).map((stream, index) => [index > 0 && ", ", link(["stream", stream.account, stream.name])]);
+  return affected.length > 0 && note(`The consumers of ${plural(affected.length, "stream")} without a known leader are not listed: `, names, affected.length > 3 && ", …");
+}
+
 const noMatch = (search) => (search ? { none: "Nothing matches the search." } : {});
-const matchingServices = (cluster, search) => filtered(cluster.services(), (row) => matches(search, row.subject, row.queue, row.account));
+const matchingServices = (cluster, search) => filtered(cluster.services({ members: true }), (row) => matches(search, row.subject, row.queue, row.account));
 const matchingLeafs = (cluster, search) => filtered(cluster.leafs(), (row) => matches(search, row.server, row.name, row.account, row.ip));
+const matchingIncidents = (cluster, search) => filtered(cluster.incidents(), (row) =>
+  matches(search, row.name, row.account, row.authorized_user, `${row.ip}:${row.port}`, row.reason, ...row.subjects.map(({ subject }) => subject)));
 
 // If the servers have omitted streams, only they can search all of them.
 function matchingStreams({ cluster, streams, search }) {
@@ -111,24 +148,27 @@ export function streams(context) {
   return card({ id: "streams", title: "Streams", aside: choices("only", [["", "All"], ["problems", "Problems"]]) }, streamTable(rows, none));
 }
 
-export function consumers({ cluster, search, consumerCount }) {
-  return card({ id: "consumers", title: "Consumers" }, consumerTable(cluster.consumers({ search }, consumerCount), noMatch(search)));
+export function consumers({ cluster, streams, search, consumerCount }) {
+  return card({ id: "consumers", title: "Consumers" }, consumerTable(cluster.consumers({ search }, consumerCount), noMatch(search)), unlistedConsumers(streams));
 }
 
 export function connections({ cluster, search, params }) {
   const sort = CONNECTION_ORDERS.find((order) => order === params.get("sort")) ?? CONNECTION_ORDERS[0];
   const server = params.get("server");
   const title = server ? `Connections of ${server}` : "Connections";
-  return card({ id: "connections", title, aside: more("incidents", {}, "Stalls and slow consumers") },
-    connectionTable(cluster.connections({ search, sort, server }), noMatch(search)));
+  const aside = [more("incidents", { q: search }, "Incidents"), " ", choices("state", [["", "Open"], ["closed", "Closed"]])];
+  const rows = params.get("state") === "closed"
+    ? closedTable(cluster.connections({ search, sort: "stop", server }), noMatch(search))
+    : connectionTable(cluster.connections({ search, sort, server }), noMatch(search));
+  return card({ id: "connections", title, aside }, rows);
 }
 
 export function services({ cluster, search }) {
   return card({ id: "services", title: "Services" }, serviceTable(matchingServices(cluster, search), noMatch(search)));
 }
 
-export function incidents({ cluster }) {
-  return card({ id: "incidents", title: "Stalls and slow consumers" }, incidentTable(cluster.incidents(), {}));
+export function incidents({ cluster, search }) {
+  return card({ id: "incidents", title: "Incidents" }, incidentTable(matchingIncidents(cluster, search), noMatch(search)));
 }
 
 export function network({ cluster, search }) {
@@ -149,10 +189,16 @@ export function search(context) {
     ["Streams", "streams", matchingStreams(context), streamTable],
     ["Consumers", "consumers", cluster.consumers({ search }, consumerCount), consumerTable],
     ["Connections", "connections", cluster.connections({ search, sort: CONNECTION_ORDERS[0] }), connectionTable],
+    ["Closed connections", "connections", cluster.connections({ search, sort: "stop" }), closedTable, { state: "closed" }],
+    ["Incidents", "incidents", matchingIncidents(cluster, search), incidentTable],
     ["Services", "services", matchingServices(cluster, search), serviceTable],
     ["Leaf nodes", "network", matchingLeafs(cluster, search), leafTable],
   ];
-  const cards = results.filter(([, , rows]) => rows.length > 0).map(([title, page, rows, show]) =>
-    card({ id: page || "servers", title, aside: page && more(page, { q: search }, plural(rows.length + (rows.omitted ?? 0), "result")) }, show(rows, { limit: 2 * EXCERPT })));
-  return cards.length > 0 ? cards : card({ title: "Search" }, empty(results.some(([, , rows]) => rows.isLoading) ? "Searching…" : "Nothing matches the search."));
+  const cards = results.filter(([, , rows]) => rows.length > 0).map(([title, page, rows, show, params]) => {
+    const aside = page && more(page, { q: search, ...params }, plural(rows.length + (rows.omitted ?? 0), "result"));
+    return card({ id: params?.state ?? (page || "servers"), title, aside }, show(rows, { limit: 2 * EXCERPT }));
+  });
+  const none = card({ title: "Search" }, empty(results.some(([, , rows]) => rows.isLoading) ? "Searching…" : "Nothing matches the search."),
+    failureNotes(results.flatMap(([, , rows]) => rows.failed ?? [])));
+  return [cards.length > 0 ? cards : none, unlistedConsumers(context.streams)];
 }

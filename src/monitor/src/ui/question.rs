@@ -28,10 +28,12 @@ pub(super) enum Topic {
     Routez,
     Gatewayz,
     Leafz,
-    /// The first connections by `sort` that match `search`, or the one with `cid`.
+    /// The first connections by `sort` that match `search`, or the one with `cid` or `pull`. The
+    /// order `stop` selects closed connections.
     Connz,
     /// The histograms of the whole server.
     Latencyz,
+    /// The services of `account` that match `search`, and with `members` their slowest members.
     Servicez,
     Slowz,
     /// All streams that match `search`, and where their replicas belong.
@@ -56,6 +58,11 @@ pub(super) struct Question {
     pub(super) consumer: String,
     pub(super) sort: String,
     pub(super) cid: u64,
+    /// The id of a pull request of `account`.
+    #[serde(default)]
+    pub(super) pull: String,
+    #[serde(default)]
+    pub(super) members: bool,
 }
 
 impl Question {
@@ -69,6 +76,8 @@ impl Question {
             consumer: String::new(),
             sort: String::new(),
             cid: 0,
+            pull: String::new(),
+            members: false,
         }
     }
 
@@ -90,6 +99,8 @@ impl Question {
             consumer: text("consumer")?,
             sort: text("sort")?,
             cid: query.uint("cid")?,
+            pull: text("pull")?,
+            members: query.boolean("members")?,
         };
         if question.topic == Topic::Stream
             && (question.account.is_empty() || question.stream.is_empty())
@@ -115,15 +126,19 @@ impl Question {
     /// page filters the returned rows itself. A lookup by `cid` also finds a closed connection.
     pub(super) fn connz_options(&self) -> Value {
         const OPEN: u8 = 0;
+        const CLOSED: u8 = 1;
         const ALL: u8 = 2;
+        let listed = if self.sort == "stop" { CLOSED } else { OPEN };
         json!({
             "auth": true,
             "limit": CONNECTIONS_MAX,
             "sort": self.sort,
             "search": self.search,
             "cid": self.cid,
+            "acc": self.account,
+            "pull": self.pull,
             "subscriptions_detail": self.cid > 0,
-            "state": if self.cid > 0 { ALL } else { OPEN },
+            "state": if self.cid > 0 { ALL } else { listed },
         })
     }
 
@@ -146,7 +161,16 @@ impl Question {
             Topic::Routez => ("ROUTEZ", json!({})),
             Topic::Gatewayz => ("GATEWAYZ", json!({})),
             Topic::Leafz => ("LEAFZ", json!({})),
-            Topic::Connz => ("CONNZ", self.connz_options()),
+            Topic::Connz if !self.pull.is_empty() => return None,
+            Topic::Connz => {
+                // nats-server measures neither, and would refuse the request.
+                let sort = match self.sort.as_str() {
+                    "lag" => "pending",
+                    "busy" => "msgs_from",
+                    known => known,
+                };
+                ("CONNZ", Self { sort: sort.into(), ..self.clone() }.connz_options())
+            }
             Topic::Streams => jsz(false, false),
             Topic::Consumers => jsz(true, false),
             Topic::Stream => jsz(!self.consumer.is_empty(), true),

@@ -1,8 +1,9 @@
 // The tables that several views share. `options` are those of `table`, and may have `without`, the
 // titles of columns to leave out.
 
+import { LATE_NANOS, isWithheld, recent } from "./model.js";
 import {
-  age, badge, bytes, clock, count, duration, element, empty, exact, link, meter, muted, name, note, parseDuration, percent, svg, table, toned,
+  age, badge, bytes, count, dateTime, duration, element, empty, exact, link, meter, muted, name, note, parseDuration, percent, svg, table, toned,
 } from "./view.js";
 
 const number = (title, id, value, format, more = {}) => ({ title, id, sort: value, cell: (row) => format(value(row)), numeric: true, ...more });
@@ -12,16 +13,37 @@ const STATE = { title: "State", id: "state", sort: (row) => row.state.rank, cell
 const ACCOUNT = text("Account", "account", (row) => row.account ?? "$G", { hide: 2 });
 const alarming = (limit, format) => (value) => (value >= limit ? toned("warn", format(value)) : format(value));
 const backlog = alarming(1 << 20, bytes);
+const lateness = alarming(LATE_NANOS, duration);
+const LAST_MINUTE = "In the last minute";
+export const lag = (nanos) => (nanos < 1e6 ? "< 1 ms" : duration(nanos));
+const LAG = number("Lag", "lag", (row) => row.lag, alarming(LATE_NANOS, lag), { help: "The age of the oldest output that the peer has not taken" });
+const ADDRESS = text("Address", null, (row) => `${row.ip}:${row.port}`, { hide: 2 });
 
-export const clientName = (client) => client.name || client.mqtt_client || `${client.ip}:${client.port}`;
+// A total since the start, which alarms only while it grows.
+const total = (title, field, lately, more) => number(title, field, (row) => row[field], count, {
+  cell: (row) => (row[lately] > 0 ? toned("warn", count(row[field])) : count(row[field])), help: "Since the start", ...more,
+});
+
+export const clientName = (client) => client.name || client.mqtt_client || (client.ip ? `${client.ip}:${client.port}` : `connection ${client.cid}`);
+export const clientLink = (client, cid = client.cid) => link(["connection", client.server, cid], clientName(client), { run: client.run });
+export const serviceLink = ({ account, subject, queue }) => link(["service", account, subject, queue], subject);
+export const isClient = (incident) => !/route|gateway/i.test(incident.kind);
+export const failureText = (answer) => (isWithheld(answer) ? `${answer.name} is not shown: it ${answer.error}.` : `Nothing from ${answer.name}: ${answer.error}.`);
+export const failureNotes = (failed = []) => [...new Set(failed.map(failureText))].map((text) => note(text));
 export const secondsBetween = (from, to) => (Date.parse(to) - Date.parse(from)) / 1000;
 
 function show(columns, rows, options, defaults) {
   if (rows.length === 0 && rows.isLoading) return empty("Loading…");
+  // Rows of several accounts may have the same name, so they keep that column at any width.
+  const hasAccounts = new Set(rows.map((row) => row.account ?? "$G")).size > 1;
+  const isNeeded = (column) => hasAccounts && column.title === "Account";
+  const shown = columns.filter((column) => isNeeded(column) || !options.without?.includes(column.title));
+  // Without every answer, "No streams." would be a guess.
+  const none = rows.failed?.length > 0 ? { none: "None on the servers that have answered." } : {};
   return [
-    table(columns.filter((column) => !options.without?.includes(column.title)), rows, { ...defaults, ...options }),
+    table(shown.map((column) => (isNeeded(column) ? { ...column, hide: 0 } : column)), rows, { ...defaults, ...options, ...none }),
     !options.limit && rows.omitted > 0 && note(`${exact(rows.omitted)} more are not listed. ${defaults.selection ?? ""} Search to find any of them.`),
-    rows.failed?.map((answer) => note(`Nothing from ${answer.name}: ${answer.error}.`)),
+    failureNotes(rows.failed),
   ];
 }
 
@@ -48,7 +70,7 @@ export function serverTable(cluster, rows, options) {
     number("Clients", "clients", (row) => row.varz?.connections, exact, { hide: 1 }),
     number("In/s", "in", (row) => row.messagesIn, count, { hide: 1 }),
     number("Out/s", "out", (row) => row.messagesOut, count, { hide: 1 }),
-    number("p99", "p99", (row) => cluster.latency("delivery", [row])[1], duration, { help: "Of deliveries, inside the server", hide: 2 }),
+    number("p99", "p99", (row) => cluster.recentLatency("delivery", [row])[1], duration, { help: "Of deliveries in the last minute, inside the server", hide: 2 }),
     number("Uptime", "uptime", ({ varz }) => secondsBetween(varz?.start, varz?.now), age, { hide: 2 }),
   ], rows, options, { none: "Loading…" });
 }
@@ -71,6 +93,7 @@ export function streamTable(rows, options) {
     number("Messages", "messages", (row) => row.messages, count, { hide: 1 }),
     number("Size", "size", (row) => row.bytes, bytes, { hide: 1 }),
     number("In/s", "rate", (row) => row.rate, count, { hide: 1 }),
+    number("Commit p99", "commit", (row) => recent(row.commit_latency, "p99"), duration, { help: LAST_MINUTE, hide: 2 }),
     number("Consumers", "consumers", (row) => row.consumers, exact, { hide: 2 }),
   ], rows, options, { sort: "state", none: "No streams." });
 }
@@ -86,54 +109,100 @@ export function consumerTable(rows, options) {
     number("Unacked", "unacked", (row) => row.ack_pending, count, { help: "Delivered, but not acknowledged" }),
     number("Redelivered", "redelivered", (row) => row.redelivered, alarming(1, count), { hide: 2 }),
     number("Out/s", "rate", (row) => row.rate, count, { hide: 1 }),
+    number("Ack p99", "ack", (row) => recent(row.ack_latency, "p99"), duration, { help: "From delivery to acknowledgement, in the last minute", hide: 2 }),
     number("Waiting pulls", "waiting", (row) => row.waiting, count, { hide: 2 }),
     number("Last delivery", "idle", (row) => row.idle ?? NaN, (seconds) => (Number.isFinite(seconds) ? `${age(seconds)} ago` : "never"), { hide: 1 }),
   ], rows, options, { sort: "lag", none: "No consumers.", selection: "Those with the most lag come first." });
 }
 
 // The ids of these columns are the values of `sort` in `/connz`, because the servers select the rows.
-export const CONNECTION_ORDERS = ["msgs_from", "msgs_to", "pending", "subs", "rtt", "idle"];
+export const CONNECTION_ORDERS = ["msgs_from", "msgs_to", "pending", "lag", "busy", "subs", "rtt", "idle"];
 
 export function connectionTable(rows, options) {
-  const total = (field, speed) => ({ cell: (row) => [row[speed] > 0 && element("span", { class: "muted hide-1" }, `${count(row[speed])}/s · `), count(row[field])] });
+  const traffic = (field, speed) => ({ cell: (row) => [row[speed] > 0 && element("span", { class: "muted hide-1" }, `${count(row[speed])}/s · `), count(row[field])] });
   return show([
-    { title: "Client", cell: (row) => link(["connection", row.server, row.cid], clientName(row)) },
+    { title: "Client", cell: (row) => clientLink(row) },
     serverColumn("Server", { id: null, hide: 1 }),
     { ...ACCOUNT, id: null },
-    text("Address", null, (row) => `${row.ip}:${row.port}`, { hide: 2 }),
-    number("Published", "msgs_from", (row) => row.in_msgs, count, total("in_msgs", "published")),
-    number("Received", "msgs_to", (row) => row.out_msgs, count, total("out_msgs", "received")),
-    number("Pending", "pending", (row) => row.pending_bytes, backlog),
+    ADDRESS,
+    number("Published", "msgs_from", (row) => row.in_msgs, count, traffic("in_msgs", "published")),
+    number("Received", "msgs_to", (row) => row.out_msgs, count, traffic("out_msgs", "received")),
+    number("Pending", "pending", (row) => row.pending_bytes, backlog, { hide: 1 }),
+    LAG,
+    number("Busy", "busy", (row) => 1000 * row.busy_last_minute_us, duration, { help: "The time that its shard has spent for it in the last minute", hide: 2 }),
     number("Subs", "subs", (row) => row.subscriptions, count, { hide: 1 }),
     number("Round trip", "rtt", (row) => parseDuration(row.rtt), duration, { hide: 2 }),
     number("Idle", "idle", (row) => secondsBetween(row.last_activity, row.now), age, { hide: 2 }),
   ], rows, options, { sort: "msgs_from", none: "No connections.", selection: "Each server lists its first in this order." });
 }
 
-export function serviceTable(rows, options) {
+export function closedTable(rows, options) {
   return show([
-    text("Subject", "name", (row) => row.subject),
-    text("Queue group", "queue", (row) => row.queue, { hide: 1 }),
+    { title: "Client", cell: (row) => clientLink(row) },
+    serverColumn("Server", { id: null, hide: 1 }),
+    { ...ACCOUNT, id: null },
+    { ...ADDRESS, hide: 1 },
+    text("Reason", null, (row) => row.reason),
+    { title: "Closed", id: "stop", sort: (row) => Date.parse(row.stop), cell: (row) => dateTime(row.stop), numeric: true, hide: 1 },
+  ], rows, options, { sort: "stop", none: "No closed connections.", selection: "Each server lists its latest." });
+}
+
+// The clients by what they cost their shards.
+export function busyTable(rows, options) {
+  return show([
+    { title: "Client", cell: (row) => clientLink(row) },
+    serverColumn("Server", { hide: 1 }),
     ACCOUNT,
+    number("Shard", null, (row) => row.shard, exact, { hide: 1 }),
+    number("Now", null, (row) => 100 * row.busy, percent, { help: "The share of its shard's time" }),
+    number("Last minute", "busy", (row) => 1000 * row.busy_last_minute_us, duration),
+    number("Published/s", null, (row) => row.published, count, { hide: 2 }),
+    number("Received/s", null, (row) => row.received, count, { hide: 2 }),
+  ], rows, options, { sort: "busy", none: "No client has cost any time in the last minute." });
+}
+
+const RESPONSES = [
+  total("Responses", "responses", null, { hide: 2 }), total("Errors", "errors", "recentErrors", { hide: 1 }), total("Unanswered", "unanswered", "recentUnanswered", { hide: 1 }),
+];
+
+export function serviceTable(rows, options) {
+  const help = "In the last minute, on the slowest server";
+  return show([
+    text("Subject", "name", (row) => row.subject, { cell: serviceLink }),
+    text("Queue group", "queue", (row) => row.queue),
+    ACCOUNT,
+    STATE,
     number("Responses/s", "rate", (row) => row.rate, count, { hide: 1 }),
-    number("Responses", "responses", (row) => row.responses, count, { hide: 2 }),
-    number("Unanswered", "unanswered", (row) => row.unanswered, alarming(1, count)),
-    number("p50", "p50", (row) => row.p50 || NaN, duration, { help: "On the slowest server" }),
-    number("p99", "p99", (row) => row.p99 || NaN, duration, { help: "On the slowest server" }),
-  ], rows, options, { sort: "responses", none: "No queue group has received a request." });
+    ...RESPONSES,
+    number("p50", "p50", (row) => row.p50, duration, { help, hide: 1 }),
+    number("p99", "p99", (row) => row.p99, duration, { help }),
+  ], rows, options, { sort: "p99", none: "No queue group has received a request." });
+}
+
+export function memberTable(rows, options) {
+  return show([
+    { title: "Member", cell: (row) => clientLink(row) },
+    serverColumn("Server", { hide: 1 }),
+    STATE,
+    ...RESPONSES,
+    number("p50", "p50", (row) => row.p50, duration, { help: LAST_MINUTE }),
+    number("p99", "p99", (row) => row.p99, duration, { help: LAST_MINUTE }),
+  ], rows, options, { sort: "p50", none: "No member is connected." });
 }
 
 export function incidentTable(rows, options) {
-  const event = ({ type }) => (type === "stall" ? { tone: "warn", label: "stall" } : { tone: "bad", label: type === "shed" ? "shed" : "closed" });
-  const isClient = (row) => !/route|gateway/i.test(row.kind);
+  const event = ({ type }) => ({ tone: type === "stall" || type === "lag" ? "warn" : "bad", label: type === "slow_consumer" ? "closed" : type });
   return show([
-    { title: "Time", id: "time", sort: (row) => Date.parse(row.time), cell: (row) => clock(row.time) },
-    { title: "Event", cell: (row) => badge(event(row)) },
-    { title: "Connection", cell: (row) => (isClient(row) ? link(["connection", row.server, row.cid], clientName(row)) : name(clientName(row))) },
+    { title: "Time", id: "time", sort: (row) => Date.parse(row.time), cell: (row) => element("span", { class: "date" }, dateTime(row.time)) },
+    { title: "Event", cell: (row) => [badge(event(row)), row.reason && element("span", { class: "muted hide-1" }, ` ${row.reason}`)] },
+    { title: "Connection", cell: (row) => (isClient(row) ? clientLink(row) : name(`${/route/i.test(row.kind) ? "route" : "gateway"} to ${clientName(row)}`)) },
     serverColumn("Server", { hide: 1 }),
-    text("Bottleneck", "cause", (row) => row.cause, { hide: 1 }),
+    ...(rows.some((row) => row.account && row.account !== "$G") ? [ACCOUNT] : []),
+    ADDRESS,
+    text("Bottleneck", "cause", (row) => row.cause, { hide: 2 }),
     text("Subjects", null, (row) => row.subjects.map((subject) => subject.subject).join(", "), { hide: 2 }),
-    number("Pending", "pending", (row) => row.pending_bytes, bytes, { hide: 1 }),
+    { ...LAG, cell: (row) => lag(row.lag), hide: 1 },
+    number("Pending", "pending", (row) => row.pending_bytes, bytes, { hide: 2 }),
   ], rows, options, { sort: "time", none: "None since the servers started." });
 }
 
@@ -142,8 +211,9 @@ export function routeTable(rows, options) {
     serverColumn("From"),
     text("To", "peer", (row) => row.peer),
     STATE,
-    number("For", "since", (row) => row.stateSeconds, age, { help: "How long the routes have been in this state" }),
-    number("Round trip", "rtt", (row) => row.rtt, duration),
+    number("For", "since", (row) => row.stateSeconds, age, { help: "How long the routes have been in this state", hide: 1 }),
+    number("Round trip", "rtt", (row) => row.rtt, lateness, { help: "Of the slowest connection" }),
+    LAG,
     number("Connections", "connections", (row) => row.connections, exact, { hide: 2 }),
     number("Sent/s", "sent", (row) => row.sent, count, { hide: 1 }),
     number("Bytes/s", "bytes", (row) => row.bytesSent, bytes, { hide: 1 }),
@@ -157,7 +227,8 @@ export function gatewayTable(rows, options) {
     serverColumn("From"),
     text("To cluster", "peer", (row) => row.cluster),
     STATE,
-    number("Round trip", "rtt", (row) => parseDuration(row.connection?.rtt), duration),
+    number("Round trip", "rtt", (row) => row.rtt, lateness, { help: "At the last PING" }),
+    LAG,
     number("Inbound", "connections", (row) => row.inbound, exact, { hide: 1 }),
     number("Sent/s", "sent", (row) => row.sent, count, { hide: 1 }),
     number("Pending", "pending", (row) => row.connection?.pending_bytes, backlog, { hide: 1 }),
@@ -167,11 +238,12 @@ export function gatewayTable(rows, options) {
 export function leafTable(rows, options) {
   return show([
     serverColumn("Server"),
-    text("Remote", "peer", (row) => row.name, { cell: (row) => [link(["connection", row.server, row.id], clientName(row)), row.is_spoke && muted(" (hub)")] }),
+    text("Remote", "peer", (row) => row.name, { cell: (row) => [clientLink(row, row.id), row.is_spoke && muted(" (hub)")] }),
     STATE,
     { ...ACCOUNT, hide: 1 },
-    text("Address", null, (row) => `${row.ip}:${row.port}`, { hide: 2 }),
-    number("Round trip", "rtt", (row) => parseDuration(row.rtt), duration),
+    ADDRESS,
+    number("Round trip", "rtt", (row) => row.rtt, lateness, { help: "At the last PING" }),
+    LAG,
     number("Subs", "subs", (row) => row.subscriptions, count, { hide: 1 }),
     number("Received/s", "received", (row) => row.received, count, { hide: 1 }),
     number("Sent/s", "sent", (row) => row.sent, count, { hide: 1 }),
@@ -188,17 +260,18 @@ export function graph(servers, routes) {
   const pairs = new Map();
   for (const route of routes.filter(({ server, peer }) => position.has(server) && position.has(peer))) {
     const key = JSON.stringify([route.server, route.peer].sort());
-    if (!(pairs.get(key)?.state.rank >= route.state.rank)) pairs.set(key, route);
+    const other = pairs.get(key);
+    if (!other || (route.state.rank - other.state.rank || route.rtt - other.rtt) > 0) pairs.set(key, route);
   }
   const lines = [...pairs.values()].map(({ server, peer, state, rtt }) => {
     const [[x1, y1], [x2, y2]] = [position.get(server), position.get(peer)];
-    const label = state.tone === "good" ? duration(rtt) : state.label;
+    const label = state.tone === "good" ? duration(rtt) : (state.detail ?? state.label);
     const text = isSmall && svg("text", { class: "label", x: (x1 + x2) / 2 + (servers.length === 4 ? (x2 - x1) / 6 : 0), y: (y1 + y2) / 2 + 4 }, label);
     return svg("g", { class: state.tone }, svg("title", {}, `${server} – ${peer}: ${label}`), svg("line", { x1, y1, x2, y2 }), text);
   });
   const nodes = servers.map((server) => {
     const [x, y] = position.get(server.name);
-    const label = server.name.length > 18 ? `${server.name.slice(0, 17)}…` : server.name;
+    const label = server.name.length > 18 ? `${server.name.slice(0, 8)}…${server.name.slice(-9)}` : server.name;
     const text = servers.length <= 12 && svg("text", { x, y: y + (y < 100 ? -17 : 27) }, label);
     return svg("g", { class: server.state.tone }, svg("title", {}, `${server.name}: ${server.state.label}`), svg("circle", { cx: x, cy: y, r: 9 }), text);
   });

@@ -34,6 +34,18 @@ export function update(parent, ...children) {
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
 }
 
+// Runs `change`. Rows are updated in place, so when they change their order, the focus would be left
+// on a link to something else. It follows its row instead, and is dropped if that is gone.
+export function keepingFocus(change) {
+  const focused = document.activeElement;
+  const identify = (link) => JSON.stringify([link.closest("section")?.id, link.href, link.closest("tr, li")?.querySelector("a").href]);
+  const identity = focused?.matches("tbody a, #problems a") && identify(focused);
+  change();
+  if (!identity || (focused.isConnected && identify(focused) === identity)) return;
+  focused.blur();
+  [...document.querySelectorAll("tbody a, #problems a")].find((link) => identify(link) === identity)?.focus({ preventScroll: true });
+}
+
 function updateElement(old, node) {
   for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
@@ -63,15 +75,18 @@ export function hrefWith(changes) {
   return href([page, ...names], { ...Object.fromEntries(params), ...changes });
 }
 
-export const name = (text) => element("span", { class: "name", title: text }, text);
-export const link = (path, text = path.at(-1)) => element("a", { class: "name", href: href(path), title: text }, text);
+// Names are shown whole, because two may differ only at their end. Control characters become their
+// symbols, so that line breaks cannot stretch a row.
+const visible = (text) => String(text).replace(/[\0-\x1f]/g, (letter) => String.fromCharCode(0x2400 + letter.charCodeAt(0)));
+export const name = (text) => element("span", { class: "name" }, visible(text));
+export const link = (path, text = path.at(-1), params = {}) => element("a", { class: "name", href: href(path, params) }, visible(text));
 export const muted = (...children) => element("span", { class: "muted" }, ...children);
 export const toned = (tone, text) => element("span", { class: tone }, text);
 export const empty = (text) => element("p", { class: "empty" }, text);
-export const note = (text) => element("p", { class: "note" }, text);
+export const note = (...children) => element("p", { class: "note" }, ...children);
 
 // `tone` is "good", "warn", "bad" or "muted". Each has its own shape, for those who cannot tell the colours apart.
-export const badge = ({ tone, label }) => element("span", { class: `badge ${tone}` }, label);
+export const badge = ({ tone, label, detail }) => element("span", { class: `badge ${tone}`, title: detail }, label);
 
 export function card({ id, title, aside, half }, ...children) {
   const heading = element("h2", {}, title, aside && element("span", { class: "aside" }, aside));

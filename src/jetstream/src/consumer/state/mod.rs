@@ -709,9 +709,10 @@ impl AckState {
         self.pending.get(seq)
     }
 
-    /// The message that a worker has had for the longest time, among the first that are pending.
-    pub(super) fn oldest_job(&self) -> Option<(u64, Pending)> {
-        let first = self.pending.iter_from(0).take(MESSAGES_PER_STEP);
+    /// The message that a worker has had for the longest time, among the first `limit` that are
+    /// pending.
+    pub(super) fn oldest_job(&self, limit: usize) -> Option<(u64, Pending)> {
+        let first = self.pending.iter_from(0).take(limit);
         let jobs = first.filter(|(_, pending)| !pending.is_queued && !pending.is_delayed);
         jobs.min_by_key(|(_, pending)| pending.since)
     }
