@@ -58,7 +58,7 @@ impl IdSubjects {
             self.server.store(id).create(id);
         }
         // The WAL shrinks when the store rests, which makes space for more.
-        for _ in 0..3 {
+        for scratch in [2, 4, 6].map(PartitionId) {
             while self.jobs.len() < count && self.has_room(QUEUE)? {
                 for _ in 0..BATCH {
                     let subject = format!("jobs.{:032x}", self.random.u128(..));
@@ -67,6 +67,11 @@ impl IdSubjects {
                 }
                 self.commit(QUEUE)?;
             }
+            // The removal of a partition compacts the index, which then has no slack of its own.
+            self.server.store(scratch).create(scratch);
+            self.server.run_until_idle()?;
+            self.server.store(scratch).remove(scratch);
+            self.server.rest(Duration::from_secs(2))?;
             while self.has_room(LOG)? {
                 self.append(LOG, "log", &[2; 4000]);
                 self.commit(LOG)?;
@@ -88,8 +93,10 @@ impl IdSubjects {
             self.restart();
         }
         let is_committed = self.partition(QUEUE).last_index() == index;
-        let removed = batch.iter().filter(|_| is_committed).filter_map(|seq| self.jobs.remove(seq));
-        let removed = removed.last();
+        let mut removed = None;
+        for seq in batch.iter().filter(|_| is_committed) {
+            removed = self.jobs.remove(seq);
+        }
         while self.check(removed.as_deref()).is_err() {
             self.restart();
         }
