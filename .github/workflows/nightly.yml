@@ -41,7 +41,7 @@ jobs:
       - if: matrix.step == 'deny'
         uses: taiki-e/install-action@cargo-deny
       - if: matrix.step == 'package'
-        run: sudo apt-get install -y debian-archive-keyring debootstrap systemd-container
+        run: sudo apt-get install -y debian-archive-keyring debootstrap systemd-container tzdata-legacy
       - if: matrix.step == 'kernels'
         run: >
           sudo apt-get install -y --no-install-recommends

@@ -33,7 +33,7 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user podman skopeo \
-            debian-archive-keyring debootstrap systemd-container
+            debian-archive-keyring debootstrap systemd-container tzdata tzdata-legacy
           rustup target add aarch64-unknown-linux-gnu
       - run: scripts/package
         env:

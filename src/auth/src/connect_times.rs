@@ -24,8 +24,8 @@ pub(super) fn expiry(
         return Ok(expires_at);
     }
     let zone = match &*rights.times_location {
-        "" | "Local" => TimeZone::system(),
-        name => TimeZone::get(name).map_err(|_| "its times_location is unknown")?,
+        "" => TimeZone::system(),
+        name => ringmesh_base::zone::named(name).ok_or("its times_location is unknown")?,
     };
     let now = Timestamp::from_second(now).map_err(|_| OUTSIDE)?.to_zoned(zone);
     let mut latest = None;

@@ -65,3 +65,4 @@ pub mod throttle;
 pub mod timer;
 pub mod varint;
 pub mod work;
+pub mod zone;

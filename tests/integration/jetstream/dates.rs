@@ -48,3 +48,24 @@ fn the_first_and_the_last_date_work_in_every_field() {
     assert_eq!(info["config"]["pause_until"], LAST);
     assert_eq!((&info["paused"], &info["pause_remaining"]), (&json!(true), &json!(i64::MAX)));
 }
+
+#[test]
+fn utc_and_the_local_zone_need_no_database() {
+    // A database with one unrelated zone takes the place of the system's.
+    let zones = tempfile::tempdir().unwrap();
+    std::fs::write(zones.path().join("Other"), "TZif").unwrap();
+    let store = tempfile::tempdir().unwrap();
+    let mut command = Kind::DEFAULT.command();
+    command.env("TZDIR", zones.path()).args(["-a", "127.0.0.1", "-p", "-1", "-js", "-sd"]);
+    let mut broker = Broker::spawn(Kind::DEFAULT, command.arg(store.path()));
+    broker.await_ready().unwrap();
+    let mut client = broker.client();
+    let config = json!({"name": "S", "subjects": ["s.*"], "allow_msg_schedules": true});
+    client.js_ok("STREAM.CREATE.S", config);
+    for (zone, is_known) in [("UTC", true), ("Local", true), ("Europe/Berlin", false)] {
+        let header = format!("Nats-Schedule-Time-Zone: {zone}");
+        let schedule = ["Nats-Schedule: 0 0 9 * * *", "Nats-Schedule-Target: s.a", &header];
+        let response = client.request_with_headers("s.b", &schedule, "").json();
+        assert_eq!(response["error"].is_null(), is_known, "{zone}: {response}");
+    }
+}

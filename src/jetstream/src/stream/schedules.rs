@@ -79,7 +79,7 @@ impl Pattern {
     fn of(headers: &PublishHeaders<'_>) -> Result<Option<Self>, ApiError> {
         let zone = headers.schedule_zone.map(|name| {
             let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
-            name.and_then(|name| TimeZone::get(name).ok()).ok_or(SCHEDULE_ZONE)
+            name.and_then(ringmesh_base::zone::named).ok_or(SCHEDULE_ZONE)
         });
         let zone = zone.transpose()?;
         let Some(pattern) = headers.schedule.filter(|pattern| !pattern.is_empty()) else {
