@@ -197,12 +197,18 @@ tests:
         values: 2x30
       - series: gnatsd_varz_cores{instance="busy"}
         values: 4x30
+      - series: ringmesh_shard_busy_seconds_total{instance="chart",shard="0"}
+        values: 0+60x30
+      - series: nats_varz_gomaxprocs{instance="chart"}
+        values: 1x30
+      - series: nats_varz_cores{instance="chart"}
+        values: 4x30
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
           - { labels: '{alertname="RingmeshDown"}', value: 1 }
-          - { labels: '{alertname="RingmeshShardsBusy"}', value: 1 }
+          - { labels: '{alertname="RingmeshShardsBusy"}', value: 2 }
           - { labels: '{alertname="RingmeshStoreUnwritable"}', value: 1 }
           - { labels: '{alertname="RingmeshDiskAlmostFull"}', value: 1 }
           - { labels: '{alertname="RingmeshDiskStalled"}', value: 1 }

@@ -16,7 +16,8 @@ groups:
       - alert: RingmeshShardsBusy
         expr: >-
           min by (job, instance) (rate(ringmesh_shard_busy_seconds_total[5m])) > 0.8
-          and on (job, instance) gnatsd_varz_gomaxprocs < gnatsd_varz_cores
+          and on (job, instance)
+          {__name__=~"(gnatsd|nats)_varz_gomaxprocs"} < {__name__=~"(gnatsd|nats)_varz_cores"}
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -1,6 +1,6 @@
 //! JetStream in `/metrics`, and the alert rules in `docs/examples`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
@@ -254,27 +254,40 @@ fn a_mirror_whose_flow_control_is_denied_is_reported() {
 }
 
 #[test]
-fn alert_rules_name_only_exported_metrics() {
-    let cluster = Cluster::new(1, "jetstream { store_dir: {dir} }");
-    // A service has metrics from its first request on.
-    let mut member = cluster.nodes[0].client();
-    member.queue_subscribe("price", "pricing");
-    member.publish_with_reply("price", "inbox", "");
-    member.flush();
-    let scrape = Scrape::of(&cluster.nodes[0]);
-    let exported =
-        scrape.0.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
-    let exported: BTreeSet<_> = exported.collect();
-    let rules = std::fs::read_to_string(root().join("docs/examples/alerts.yml")).unwrap();
-    let words =
-        rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
-    let is_metric = |word: &&str| {
-        ["ringmesh_", "jetstream_", "gnatsd_"].iter().any(|prefix| word.starts_with(prefix))
-    };
-    let named: BTreeSet<_> =
-        words.filter(is_metric).map(|metric| metric.trim_end_matches("_bucket")).collect();
-    assert!(named.len() > 10);
-    assert_eq!(named.difference(&exported).collect::<Vec<_>>(), [&""; 0], "not exported");
+fn every_alert_rule_finds_its_metrics_with_and_without_the_prefix_of_the_chart() {
+    let file = std::fs::read_to_string(root().join("docs/examples/alerts.yml")).unwrap();
+    let rules: Vec<_> = file.split("- alert: ").skip(1).collect();
+    assert!(rules.len() > 10);
+    for setting in ["", "metrics_prefix: nats"] {
+        let cluster = Cluster::new(1, &format!("jetstream {{ store_dir: {{dir}} }}\n{setting}"));
+        // A service has metrics from its first request on.
+        let mut member = cluster.nodes[0].client();
+        member.queue_subscribe("price", "pricing");
+        member.publish_with_reply("price", "inbox", "");
+        member.flush();
+        let scrape = Scrape::of(&cluster.nodes[0]);
+        let exported =
+            scrape.0.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
+        let exported: BTreeSet<_> = exported.collect();
+        for rule in &rules {
+            // A rule may name a metric with several prefixes, one by one or as `(gnatsd|nats)_x`.
+            // One of them must be exported.
+            let mut found = BTreeMap::new();
+            let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
+            for word in rule.replace("(gnatsd|nats)_", "both_").split(is_separator) {
+                let (prefixes, name) = match word.trim_end_matches("_bucket").split_once('_') {
+                    Some(("both", name)) => (vec!["gnatsd", "nats"], name),
+                    Some((prefix @ ("ringmesh" | "jetstream" | "gnatsd" | "nats"), name)) => {
+                        (vec![prefix], name)
+                    }
+                    _ => continue,
+                };
+                *found.entry(name.to_owned()).or_insert(false) |=
+                    prefixes.iter().any(|prefix| exported.contains(&*format!("{prefix}_{name}")));
+            }
+            assert!(found.values().all(|is_found| *is_found), "{setting}: {found:?} in {rule}");
+        }
+    }
 }
 
 fn promtool(args: &[&str], input: &str) -> Output {
