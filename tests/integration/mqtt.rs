@@ -285,6 +285,31 @@ fn clearing_a_retained_message_spares_the_next_one() {
     assert_eq!(server.nats().js_ok("STREAM.INFO.$MQTT_rmsgs", "")["state"]["messages"], 8);
 }
 
+#[test]
+fn retained_messages_are_read_in_batches() {
+    const COUNT: usize = 1000;
+    let server = Server::start(Kind::DEFAULT, "", "");
+    let mut publisher = server.connect("p");
+    // Some messages do not match, and one is larger than a batch.
+    let payload = |number| if number == 500 { "x".repeat(40_000) } else { format!("m{number}") };
+    for number in 0..COUNT {
+        publisher.publish_with(1, &format!("r/{number}"), &payload(number), 0);
+        publisher.publish_with(1, &format!("other/{number}"), "x", 0);
+    }
+    publisher.publish_with(3, "last", "x", 1);
+    publisher.expect("PUBACK 1");
+    let mut nats = server.nats();
+    nats.subscribe("$JS.API.STREAM.MSG.GET.$MQTT_rmsgs");
+    let mut subscriber = server.connect("s");
+    subscriber.subscribe("r/+", 0);
+    for number in 0..COUNT {
+        subscriber.expect(&format!("PUBLISH r/{number} {} qos 0 id 0 retained", payload(number)));
+    }
+    nats.flush();
+    let requests = nats.take_all().len();
+    assert!((1..COUNT / 20).contains(&requests), "{requests} requests");
+}
+
 fn late_subscribers_receive_retained_messages(kind: Kind) {
     let server = Server::start(kind, "", "");
     let mut publisher = server.connect("p");

@@ -5,6 +5,11 @@
 
 use std::time::Duration;
 
+/// The header with which a scan for retained messages asks `STREAM.MSG.GET` for the matches after
+/// the first, too. The response has them in the field `following`, as the Base64 of
+/// [records](crate::backup::Record). A server that does not know the header ignores it.
+pub const FOLLOWING_HEADER: &str = "Ringmesh-Following";
+
 /// The options of MQTT sessions.
 #[derive(Clone, Debug)]
 pub struct Options {

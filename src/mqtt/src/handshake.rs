@@ -342,6 +342,7 @@ impl Session {
                 self.save(env);
             }
             Handshake::Saving { session_present, .. } => {
+                self.reconciled_at = Some(env.now);
                 env.node.on_session_started(&self.key(env.account));
                 self.reconcile_record(env, String::new(), session_present);
             }

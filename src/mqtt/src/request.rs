@@ -37,6 +37,8 @@ pub enum Request<'a> {
         call: String,
         /// The JSON body, which may be empty.
         body: String,
+        /// The name of a header to add, whose value does not matter.
+        flag: Option<&'static str>,
     },
     /// A message for a stream.
     Store {
@@ -58,7 +60,7 @@ pub enum Request<'a> {
 
 impl<'a> Request<'a> {
     pub(crate) fn api(call: impl Into<String>, body: impl Into<String>) -> Self {
-        Self::Api { call: call.into(), body: body.into() }
+        Self::Api { call: call.into(), body: body.into(), flag: None }
     }
 
     /// The call or subject, for the log.
@@ -84,7 +86,7 @@ impl<'a> Request<'a> {
 
     pub(crate) fn into_owned(self) -> Request<'static> {
         match self {
-            Self::Api { call, body } => Request::Api { call, body },
+            Self::Api { call, body, flag } => Request::Api { call, body, flag },
             Self::Store { subject, headers, payload } => {
                 let owned = |(name, value): Header<'_>| (name, value.into_owned().into());
                 let headers = headers.into_iter().map(owned).collect();

@@ -8,11 +8,12 @@
 //! elsewhere.
 
 use data_encoding::BASE64;
+use ringmesh_base::backup::{Record, RecordHead};
 use ringmesh_proto::headers;
 use ringmesh_ring::Token;
 use ringmesh_ring::WallTime;
 use ringmesh_routing::router::{Delivered, InternalId};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
 
 use crate::link::ConsumerPosition;
 use crate::{Node, SessionKey};
@@ -129,6 +130,9 @@ pub struct Reply {
     /// The stream sequence in a publish acknowledgement.
     pub(crate) seq: u64,
     pub(crate) message: Option<Stored>,
+    /// See [`FOLLOWING_HEADER`](ringmesh_base::mqtt::FOLLOWING_HEADER).
+    #[serde(deserialize_with = "base64")]
+    following: Vec<u8>,
     pub(crate) config: Option<StreamConfig>,
     /// This field and the following fields belong to a consumer's info.
     name: String,
@@ -189,6 +193,12 @@ impl Reply {
             Self { error: Some(Failure { code: 0, err_code: 0, description }), ..Self::default() }
         };
         serde_json::from_slice(json).unwrap_or_else(failed)
+    }
+
+    /// The messages that follow `message`.
+    pub(crate) fn following(&self) -> impl Iterator<Item = Record<'_>> {
+        let mut rest = &self.following[..];
+        std::iter::from_fn(move || RecordHead::parse(&mut rest).ok()??.parse_record(&mut rest))
     }
 
     /// The name and the state in a consumer's info; `None` for other responses.
@@ -259,6 +269,11 @@ impl Stored {
     pub(crate) fn stored_at(&self) -> WallTime {
         WallTime::from_unix_nanos(unix_nanos(&self.time).unwrap_or_default())
     }
+}
+
+/// Deserializes Base64.
+pub(crate) fn base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    BASE64.decode(String::deserialize(deserializer)?.as_bytes()).map_err(de::Error::custom)
 }
 
 /// Parses an RFC 3339 time.

@@ -1,21 +1,25 @@
 //! Retained messages: their format, and their delivery to new subscriptions.
 //!
 //! The stream `$MQTT_rmsgs` keeps the last retained message of each topic. After a SUBSCRIBE, the
-//! session scans that stream for matching topics. It reads one message at a time, and pauses while
-//! the client is slow.
+//! session scans that stream for matching topics. It reads a batch at a time, and pauses while the
+//! client is slow. From nats-server, a batch is one message.
 
 use std::time::Duration;
 
 use ringmesh_auth::Authenticator;
+use ringmesh_base::backup::Record;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::mqtt::FOLLOWING_HEADER;
 use ringmesh_proto::headers;
 use ringmesh_proto::mqtt::{Publish, Qos, sparkplug, topic};
+use ringmesh_ring::WallTime;
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::delivery::{FLAGS_HEADER, RETAINED, is_wide};
 use crate::pending::Purpose;
 use crate::request::EXPECTED_SEQUENCE;
-use crate::response::Stored;
+use crate::response::base64;
 use crate::scans::RetainedScan;
 use crate::session::Phase;
 use crate::{Action, Env, Reply, Request, Session, Timer, subjects};
@@ -42,29 +46,51 @@ pub struct Retained {
     is_local: bool,
 }
 
+/// The payload of a message of `$MQTT_rmsgs` that nats-server 2.10 has stored. Later versions use
+/// headers. Such messages outlive upgrades, backups and migrations, and accounts can source them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct JsonForm {
+    /// The flags of the PUBLISH. Bits 1 and 2 are the QoS.
+    flags: u8,
+    #[serde(deserialize_with = "base64")]
+    msg: Vec<u8>,
+    source: Option<String>,
+    origin: String,
+}
+
 impl Retained {
     /// Parses a message of `$MQTT_rmsgs`; `None` if it is not to be delivered.
-    fn of(message: &Stored, max_qos: Qos, env: &Env<'_>) -> Option<Self> {
-        let subject = message.subject.strip_prefix(RETAINED)?;
-        let block = message.headers();
-        let header = |name: &str| headers::value(&block, name.as_bytes());
-        let flags = header(FLAGS_HEADER).and_then(|flags| flags.first());
-        // The header is one decimal digit with the flags of the PUBLISH. Bits 1 and 2 are the QoS.
-        let qos = flags.and_then(|flags| Qos::from_bits(flags.wrapping_sub(b'0') >> 1 & 3));
-        let payload = message.payload();
+    fn of(message: &Record<'_>, max_qos: Qos, env: &Env<'_>) -> Option<Self> {
+        let subject = message.name.strip_prefix(RETAINED.as_bytes())?;
+        let header = |name: &str| headers::value(message.headers, name.as_bytes());
+        let origin = env.node.origin().as_bytes();
+        let (flags, payload, user, is_local) = match header(FLAGS_HEADER) {
+            // The header is one decimal digit with the flags of the PUBLISH.
+            Some([digit, ..]) => (
+                digit.wrapping_sub(b'0'),
+                message.payload.to_vec(),
+                header(SOURCE_HEADER).map(|user| String::from_utf8_lossy(user).into_owned()),
+                header(ORIGIN_HEADER) == Some(origin),
+            ),
+            Some([]) | None => {
+                let form: JsonForm = serde_json::from_slice(message.payload).ok()?;
+                (form.flags, form.msg, form.source, form.origin.as_bytes() == origin)
+            }
+        };
+        let qos = Qos::from_bits(flags >> 1 & 3);
         // An empty message is a tombstone.
         if payload.is_empty() || (env.options.rejects_qos2 && qos == Some(Qos::ExactlyOnce)) {
             return None;
         }
         // A message that was sourced from another stream names a user of that stream's account.
-        let is_sourced = header("Nats-Stream-Source").is_some();
-        let user = if is_sourced { None } else { header(SOURCE_HEADER) };
+        let user = user.filter(|_| header("Nats-Stream-Source").is_none());
         Some(Self {
-            subject: subject.into(),
+            subject: String::from_utf8_lossy(subject).into_owned(),
             qos: qos.unwrap_or_default().min(max_qos),
             payload,
-            user: user.map(|user| String::from_utf8_lossy(user).into_owned()),
-            is_local: header(ORIGIN_HEADER) == Some(env.node.origin().as_bytes()),
+            user,
+            is_local,
         })
     }
 
@@ -169,30 +195,54 @@ impl Session {
     pub(crate) fn request_retained(&mut self, env: &mut Env<'_>, repeats: u8) {
         let Some(RetainedScan { subject, next, .. }) = self.scans.current() else { return };
         let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
-        let request = Request::api("STREAM.MSG.GET.$MQTT_rmsgs", body.to_string());
+        let request = Request::Api {
+            call: "STREAM.MSG.GET.$MQTT_rmsgs".into(),
+            body: body.to_string(),
+            // A subject has only one retained message.
+            flag: ringmesh_base::subject::has_wildcard(subject.as_bytes())
+                .then_some(FOLLOWING_HEADER),
+        };
         self.reads_retained = true;
         self.requests.repeat(env, Purpose::ReadRetained, request, repeats);
     }
 
-    /// Delivers a retained message or ends the scan, then continues.
+    /// Delivers a batch of retained messages or ends the scan, then continues.
     pub(crate) fn on_retained(&mut self, env: &mut Env<'_>, reply: &Reply) {
         self.reads_retained = false;
         let Some(scan) = self.scans.current() else { return };
-        match &reply.message {
-            // The scan covers only what was stored before the subscription. Later messages reach
-            // the client through the subscription itself.
-            Some(message) if scan.covers(message.stored_at(), env.wall) => {
-                scan.next = message.seq + 1;
-                // A filter that starts with a wildcard matches no topic that starts with `$`.
-                let is_wide = is_wide(scan.subject.as_bytes());
-                if let Some(retained) = Retained::of(message, scan.qos, env)
-                    && !(is_wide && retained.subject.starts_with('$'))
-                {
-                    env.push(Action::Deliver(retained));
-                }
-            }
-            _ => self.scans.finish(),
+        let has_more = reply.message.as_ref().is_some_and(|stored| {
+            let first = Record {
+                name: stored.subject.as_bytes(),
+                time: stored.stored_at().unix_nanos(),
+                seq: stored.seq,
+                headers: &stored.headers(),
+                payload: &stored.payload(),
+            };
+            scan.deliver(env, &first) && reply.following().all(|next| scan.deliver(env, &next))
+        });
+        if !has_more {
+            self.scans.finish();
         }
         self.continue_scans(env);
+    }
+}
+
+impl RetainedScan {
+    /// Delivers the next matching message. Returns whether the scan goes on.
+    fn deliver(&mut self, env: &mut Env<'_>, message: &Record<'_>) -> bool {
+        // The scan covers only what was stored before the subscription. Later messages reach the
+        // client through the subscription itself.
+        if !self.covers(WallTime::from_unix_nanos(message.time), env.wall) {
+            return false;
+        }
+        self.next = message.seq.saturating_add(1);
+        // A filter that starts with a wildcard matches no topic that starts with `$`.
+        let is_wide = is_wide(self.subject.as_bytes());
+        if let Some(retained) = Retained::of(message, self.qos, env)
+            && !(is_wide && retained.subject.starts_with('$'))
+        {
+            env.push(Action::Deliver(retained));
+        }
+        true
     }
 }

@@ -1,9 +1,9 @@
 //! A session's unfinished scans for retained messages.
 //!
 //! A new MQTT subscription must get the retained message of every topic that matches. The session
-//! finds them with a *scan*, which reads the stream of retained messages one matching message at a
-//! time. Scans run one after another, and this module is their queue. The filter `a/#` needs two
-//! scans, for the subjects `a.>` and `a`.
+//! finds them with a *scan*, which reads the matching messages from the stream of retained
+//! messages. Scans run one after another, and this module is their queue. The filter `a/#` needs
+//! two scans, for the subjects `a.>` and `a`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

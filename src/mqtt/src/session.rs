@@ -53,6 +53,9 @@ pub struct Session {
     /// The record's key of the consumer with which the handshake's next part begins; `None` once
     /// the last part has begun.
     pub(crate) next_consumer: Option<String>,
+    /// When the handshake saved the record and began to create its consumers; `None` if JetStream
+    /// has refused one, or the subscriptions have changed since.
+    pub(crate) reconciled_at: Option<Time>,
     /// Saves the packet ids of QoS 2 deliveries, so that the next connection can redeliver each
     /// message under the same id.
     pub(crate) ids: IdStore,

@@ -51,6 +51,8 @@ pub struct Change {
     requested: usize,
     /// Whether the record names a consumer that it did not name before.
     has_new_consumers: bool,
+    /// Whether the record and the consumers are known to agree with the filters already.
+    is_settled: bool,
 }
 
 impl Change {
@@ -63,13 +65,21 @@ impl Change {
             filters: VecDeque::new(),
             requested: 0,
             has_new_consumers: false,
+            is_settled: true,
         }
     }
 
     /// Starts the UNSUBSCRIBE with this packet id.
     #[must_use]
     pub const fn unsubscribe(id: u16) -> Self {
-        Self { id, granted: None, filters: VecDeque::new(), requested: 0, has_new_consumers: false }
+        Self {
+            id,
+            granted: None,
+            filters: VecDeque::new(),
+            requested: 0,
+            has_new_consumers: false,
+            is_settled: false,
+        }
     }
 
     /// Whether the packet is a SUBSCRIBE.
@@ -110,6 +120,7 @@ impl Session {
         let lacks_consumer = qos > Qos::AtMostOnce
             && keys(filter).any(|key| !self.record.consumers.contains_key(&key));
         if before != Some(qos.bits()) || lacks_consumer {
+            change.is_settled = false;
             if let Some(before) = before.and_then(Qos::from_bits) {
                 self.remove_subscriptions(env, filter, before);
             }
@@ -136,10 +147,15 @@ impl Session {
     }
 
     /// Sends SUBACK or UNSUBACK, once the record is saved and the consumers agree with it.
-    pub fn commit(&mut self, env: &mut Env<'_>, change: Change) {
+    pub fn commit(&mut self, env: &mut Env<'_>, mut change: Change) {
+        // Most clients subscribe again after every CONNECT, which has just saved the record and
+        // created its consumers. Those answers are as recent as any that we would wait for.
+        let timeout = env.options.api_timeout;
+        self.reconciled_at.take_if(|at| !change.is_settled || env.now >= *at + timeout);
+        change.is_settled = self.reconciled_at.is_some();
         // A clean session is never resumed. Its record only has to list its consumers, so that they
         // can be deleted later. So save that record only if there is a new consumer.
-        if !self.record.is_clean || change.has_new_consumers {
+        if !change.is_settled && (!self.record.is_clean || change.has_new_consumers) {
             self.phase = Phase::Saving(Box::new(change));
             return self.save(env);
         }
@@ -147,12 +163,12 @@ impl Session {
     }
 
     /// Starts the next part of a packet: deletes retired consumers, or creates the consumers of the
-    /// filters. It does so even for a filter that the session already had, because the SUBACK
-    /// promises that its consumer exists.
+    /// filters. Unless the handshake has just done so, it creates even those of a filter that the
+    /// session already had, because the SUBACK promises that they exist.
     pub(crate) fn reconcile_change(&mut self, env: &mut Env<'_>, mut change: Box<Change>) {
         let may_create = self.delete_retired(env);
         change.requested = if may_create { change.filters.len().min(PART_FILTERS) } else { 0 };
-        let part = || change.filters.range(..change.requested);
+        let part = || change.filters.range(..if change.is_settled { 0 } else { change.requested });
         let keys: BTreeSet<_> = part().flat_map(|(filter, _)| keys(filter)).collect();
         let has_qos2 = part().any(|(_, qos)| *qos == Qos::ExactlyOnce);
         let releases = if has_qos2 { self.record.releases.as_ref() } else { None };
@@ -252,6 +268,7 @@ impl Session {
             // creation during CONNECT. Only log it. Failing would refuse every CONNECT in the same
             // way, and the client could not even unsubscribe.
             _ => {
+                self.reconciled_at = None;
                 let verb = if is_creation { "restore" } else { "delete" };
                 env.push(Action::Log(format!(
                     "unable to {verb} a consumer of the session: {error}"

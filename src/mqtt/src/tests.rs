@@ -271,6 +271,29 @@ fn a_session_subscribes_resumes_and_ends_in_parts() {
 }
 
 #[test]
+fn subscribing_again_right_after_connect_needs_no_write_and_no_consumer() {
+    let mut first = Rig::open(CONNECT, &mut Registry::default());
+    first.subscribe("a", Qos::AtLeastOnce);
+    let record = stored_record(&json!(first.session.record));
+    let (accepted, refused) = (json!({ "seq": 5 }), error(10026));
+    for (seconds, creation, qos, requests) in [
+        (0, &accepted, Qos::AtLeastOnce, 0),
+        (60, &accepted, Qos::AtLeastOnce, 2),
+        (0, &refused, Qos::AtLeastOnce, 2),
+        (0, &accepted, Qos::AtMostOnce, 2),
+    ] {
+        let mut rig = Rig::loading(CONNECT, &mut Registry::default());
+        rig.respond(LOAD, &record);
+        rig.respond(SAVE, &accepted);
+        rig.respond("CONSUMER.", creation);
+        rig.now = rig.now + Duration::from_secs(seconds);
+        rig.subscribe("a", qos);
+        (0..requests).for_each(|_| rig.respond("", &accepted));
+        assert!(rig.requests.is_empty() && rig.sent.ends_with(&[0, 9, qos.bits()]));
+    }
+}
+
+#[test]
 fn stored_record_decides_the_connack() {
     let persistent = json!({ "id": "dev", "subs": { "a": 0, "$MQTT.sess.>": 0 } });
     let cases: [(&[u8], Value, &[u8]); 4] = [
@@ -593,9 +616,38 @@ fn retained_scan_skips_reserved_topics_and_waits_for_a_slow_client() {
     for (subject, is_delivered) in [("$a", false), ("b", true)] {
         rig.actions.clear();
         rig.call(|session, env| session.read_retained(env, false));
-        let message = json!({ "subject": format!("$MQTT.rmsgs.{subject}"), "data": "eA==" });
+        let subject = format!("$MQTT.rmsgs.{subject}");
+        let headers = BASE64.encode(b"NATS/1.0\r\nNmqtt-RFlags:1\r\n\r\n");
+        let message = json!({ "subject": subject, "hdrs": headers, "data": "eA==" });
         rig.respond("STREAM.MSG.GET.$MQTT_rmsgs", &json!({ "message": message }));
         assert_eq!(matches!(rig.actions[0], Action::Deliver(_)), is_delivered);
+    }
+}
+
+#[test]
+fn a_retained_message_of_nats_server_2_10_is_decoded() {
+    let encode = |text: &str| BASE64.encode(text.as_bytes());
+    let sourced = "NATS/1.0\r\nNats-Stream-Source: S 1 > >\r\n\r\n";
+    for (headers, record, expected) in [
+        ("", r#"{"origin":"n","topic":"a","msg":"b24=","flags":3}"#, Some(Qos::AtLeastOnce)),
+        (sourced, r#"{"msg":"b24=","flags":1}"#, Some(Qos::AtMostOnce)),
+        ("", r#"{"origin":"n","topic":"a","flags":1}"#, None),
+        ("", "on", None),
+    ] {
+        let mut rig = Rig::open(CONNECT_WITH_WILL, &mut Registry::default());
+        rig.subscribe("a", Qos::AtLeastOnce);
+        rig.respond(SAVE, &json!({ "seq": 2 }));
+        rig.respond("CONSUMER.", &json!({}));
+        rig.actions.clear();
+        rig.call(|session, env| session.read_retained(env, false));
+        let message =
+            json!({ "subject": "$MQTT.rmsgs.a", "hdrs": encode(headers), "data": encode(record) });
+        rig.respond("STREAM.MSG.GET.$MQTT_rmsgs", &json!({ "message": message }));
+        let found = match &rig.actions[0] {
+            Action::Deliver(retained) => Some((&retained.payload[..], retained.qos)),
+            _ => None,
+        };
+        assert_eq!(found, expected.map(|qos| (&b"on"[..], qos)), "{record}");
     }
 }
 

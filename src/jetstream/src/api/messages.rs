@@ -18,6 +18,8 @@ use std::collections::VecDeque;
 use data_encoding::BASE64;
 use ringmesh_auth::permissions::gets::is_withheld;
 use ringmesh_base::api::JsOp;
+use ringmesh_base::backup::Record;
+use ringmesh_base::mqtt::FOLLOWING_HEADER;
 use ringmesh_base::subject;
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::{ChangeId, Meta, Pending, Scan};
@@ -104,6 +106,9 @@ pub(crate) fn is_erasure(body: &[u8]) -> bool {
 #[derive(Serialize)]
 struct GetResponse<'a> {
     message: MessageInfo<'a>,
+    /// See [`FOLLOWING_HEADER`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    following: String,
 }
 
 #[derive(Serialize)]
@@ -133,6 +138,10 @@ const RECYCLED_BYTES_MAX: usize = 64 << 10;
 /// The effort to spend on searching for the next match at once. If that is not enough, a subject
 /// scan continues in the background, in steps.
 const SEARCH_EFFORT_MAX: usize = 1024;
+
+/// The most bytes of a message and of those that follow it in its response. A leaf node connection
+/// carries that much even with a low `max_payload`.
+const FOLLOWING_BYTES_MAX: usize = 32 << 10;
 
 /// Why a direct get has no messages yet.
 enum NoResult {
@@ -757,15 +766,47 @@ pub(super) fn get(
     }
     let found = LoadedMessage { stored: &meta, body: &core.body };
     let headers = if params.no_hdr { &[][..] } else { found.headers() };
-    Ok(json_response(&GetResponse {
-        message: MessageInfo {
-            subject: &String::from_utf8_lossy(&meta.subject),
-            seq: meta.seq,
-            hdrs: BASE64.encode(headers),
-            data: BASE64.encode(found.payload()),
-            time: Stamp(stored_at(&meta)),
-        },
-    }))
+    let message = MessageInfo {
+        subject: &String::from_utf8_lossy(&meta.subject),
+        seq: meta.seq,
+        hdrs: BASE64.encode(headers),
+        data: BASE64.encode(found.payload()),
+        time: Stamp(stored_at(&meta)),
+    };
+    let mut following = Vec::new();
+    if ringmesh_proto::headers::contains(request.headers(), FOLLOWING_HEADER) {
+        following = encode_following(stream, core, request, &params.next_by_subj, &meta);
+    }
+    Ok(json_response(&GetResponse { message, following: BASE64.encode(&following) }))
+}
+
+/// Encodes the matches after `first`. It stops wherever the next would need a long search or a disk
+/// read, which the next request then waits for.
+fn encode_following(
+    stream: &Stream,
+    core: &mut Core,
+    request: &Request<'_>,
+    filter: &str,
+    first: &Meta,
+) -> Vec<u8> {
+    let (mut out, mut seq) = (Vec::new(), first.seq);
+    let filters = [filter.as_bytes().into()];
+    let room = FOLLOWING_BYTES_MAX.saturating_sub(counted_size(first));
+    // Distant matches cost a search each, so bound the sequences that are passed over too.
+    while seq - first.seq < 16 * SEARCH_EFFORT_MAX as u64
+        && let Scan::Found(meta) = stream.messages.search(seq + 1, &filters, SEARCH_EFFORT_MAX)
+        && out.len() + counted_size(&meta) < room
+        && !is_withheld(request.headers(), &meta.subject)
+        && matches!(stream.read_uncommitted_body(core, &meta), Ok(true))
+    {
+        core.spend_work(MESSAGE_VISITS);
+        seq = meta.seq;
+        let found = LoadedMessage { stored: &meta, body: &core.body };
+        let (name, time) = (&*meta.subject, stored_at(&meta).unix_nanos());
+        Record { name, time, seq, headers: found.headers(), payload: found.payload() }
+            .encode(&mut out);
+    }
+    out
 }
 
 pub(super) fn delete(mut handle: StreamHandle<'_>, request: &Request<'_>) -> ApiResult {

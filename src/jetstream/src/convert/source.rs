@@ -344,8 +344,8 @@ impl SourceStream {
         let mut is_within_batch = false;
         let mut may_roll_up = false;
         let mut invalid = RoaringTreemap::new();
-        let summary = self.blocks.read(self.configured, &mut |mut event| {
-            match &mut event {
+        let summary = self.blocks.read(self.configured, &mut |event| {
+            match &event {
                 Event::Read(bytes) => report(Progress::Read(*bytes, self.blocks.bytes())),
                 Event::Message(message) if Subject::parse(&message.subject).is_err() => {
                     invalid.insert(message.seq);
@@ -353,14 +353,6 @@ impl SourceStream {
                     return Ok(());
                 }
                 Event::Message(message) => {
-                    if let Some((header_len, body)) = mqtt::import::convert_message(
-                        &self.config.name,
-                        message.header_len,
-                        &message.body,
-                    ) {
-                        message.header_len = header_len;
-                        message.body = body;
-                    }
                     is_within_batch = self.config.allow_atomic && is_uncommitted(message);
                     may_roll_up = self.allowed_rollups_at(message.time);
                 }

@@ -91,7 +91,7 @@ impl JetStream {
 
     fn apply(&mut self, request: Request<'static>) -> Value {
         match request {
-            Request::Api { call, body } => {
+            Request::Api { call, body, .. } => {
                 self.call(&call, &serde_json::from_str(&body).unwrap_or_default())
             }
             Request::Store { subject, headers, payload } => {

@@ -32,7 +32,7 @@ pub(super) fn send(
 ) {
     let reply = reply.map(str::as_bytes);
     match request {
-        Request::Api { call, body } => call_api(pipeline, account, call, reply, body),
+        Request::Api { call, body, flag } => call_api(pipeline, account, call, reply, body, *flag),
         Request::Store { subject, headers, payload } => {
             let mut body = std::mem::take(&mut pipeline.services.mqtt.body);
             let header_len = write_message(&mut body, headers, payload);
@@ -103,15 +103,20 @@ fn call_api(
     account: AccountId,
     call: &str,
     reply: Option<&[u8]>,
-    body: &str,
+    json: &str,
+    flag: Option<&str>,
 ) {
     let subject = if pipeline.cx.options.has_remote_mqtt_store(account) {
         format!("$JS.{}.API.{call}", pipeline.cx.options.mqtt_domain(account))
     } else {
         format!("$JS.API.{call}")
     };
-    let body = [body.as_bytes(), b"\r\n"].concat();
+    let flag = flag.map(|name| format!("{name}: 1\r\n")).unwrap_or_default();
+    let headers = if flag.is_empty() { String::new() } else { format!("NATS/1.0\r\n{flag}\r\n") };
+    let body = [&headers, json, "\r\n"].concat().into_bytes();
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
+    let header_len = u32::try_from(headers.len()).ok().filter(|len| *len > 0);
+    let message = Message { header_len, ..message };
     let mapped = publish_mapped(pipeline, &message);
     let message = Message { subject: mapped.as_deref().unwrap_or(message.subject), ..message };
     // A standalone JetStream has already got the request, but in a cluster it must be forwarded to
@@ -133,8 +138,8 @@ fn call_api(
         // Streams are placed in the requester's cluster.
         "cluster": &*pipeline.cx.options.cluster_name,
     });
-    let headers = format!("NATS/1.0\r\nNats-Request-Info: {info}\r\n\r\n");
-    let body = [headers.as_bytes(), &body].concat();
+    let headers = format!("NATS/1.0\r\nNats-Request-Info: {info}\r\n{flag}\r\n");
+    let body = [&headers, json, "\r\n"].concat().into_bytes();
     publish(
         pipeline,
         &Message {
