@@ -98,10 +98,10 @@ async def bucket(client):
     return await client.jetstream(timeout=LIMIT).object_store("files")
 
 
-async def fetch(client, stream, consumer, batch):
+async def fetch(client, stream, consumer, batch, **more):
     inbox = client.new_inbox()
     subscription = await client.subscribe(inbox, pending_bytes_limit=1 << 30)
-    body = json.dumps({"batch": batch, "no_wait": True}).encode()
+    body = json.dumps({"batch": batch, "no_wait": True, **more}).encode()
     await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}", body, reply=inbox)
     messages = []
     while len(messages) < batch and (message := await subscription.next_msg(LIMIT)).reply:

@@ -16,6 +16,7 @@
 //! | [`pool`] | how shards and connections share an account's limit |
 //! | [`work`] | the cost model that divides a turn of the event loop among connections |
 //! | [`timer`], [`calendar`] | timers for intervals, and for dates |
+//! | [`zone`], [`terminal`] | time zones by name; users' text in an operator's terminal |
 //! | [`throttle`] | the limit on how often a warning is repeated |
 //! | [`slot_index`] | a hash index that never rehashes much at once |
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
@@ -61,6 +62,7 @@ pub mod stats;
 pub mod store_dir;
 pub mod subject;
 pub mod system;
+pub mod terminal;
 pub mod throttle;
 pub mod timer;
 pub mod varint;

@@ -2,21 +2,28 @@
 //!
 //! A `System` is the tool's connection to the origin or the destination. Most calls are repeated
 //! for up to a minute, so that an election does not fail the migration.
+//!
+//! A leaf node connection may lie between our server and the streams. nats-server closes it if a
+//! message exceeds `max_payload`, even a response, and that would cut off the applications too. So
+//! we then ask for nothing that could be that large: see [`System::may_overflow`].
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
-use async_nats::{Client, Subscriber};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
+use crate::budget::Share;
+use crate::client::{Client, Subscriber};
 use crate::error::{Error, Kind, Result};
-use crate::info::{Config, ConsumerInfo, StreamInfo, nanos};
+use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState, nanos};
 use crate::message::Message;
+use crate::scan;
+use crate::wire::Delivery;
 
 pub(crate) const STREAM_NOT_FOUND: u16 = 10059;
 /// A stream has rejected a message, for example because it is at its limit.
@@ -25,6 +32,8 @@ const CONSUMER_NOT_FOUND: u16 = 10014;
 const MESSAGE_NOT_FOUND: u16 = 10037;
 /// The errors of a cluster that has no leader at the moment, or is busy.
 const TEMPORARY: [u16; 4] = [10008, 10118, 10119, 10167];
+/// The API level from which a request for a snapshot may choose its window.
+const LEVEL_WINDOW: u64 = 3;
 /// The API level of nats-server 2.15, which introduced the backup format and `seq` for sources.
 const LEVEL_CURRENT: u64 = 5;
 /// How long a system may fail to respond. It is long enough for a leader election.
@@ -32,18 +41,20 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Requests that are in flight at once for one task.
 pub(crate) const PIPELINE: usize = 32;
+/// The most bytes that one transfer asks to have in flight.
+pub(crate) const WINDOW_MAX: usize = 8 << 20;
 
 /// The origin or the destination.
 pub(crate) struct System {
     /// "origin" or "destination", for error messages.
     pub(crate) role: &'static str,
-    pub(crate) client: Client,
+    pub(crate) client: Rc<Client>,
     prefix: String,
     /// The API level, which is 0 for nats-server 2.10.
     level: u64,
-    /// The last permissions violation that the server has reported. A denied request gets no
-    /// response, so this explains the silence.
-    denied: watch::Receiver<Option<String>>,
+    /// Whether a leaf node connection that limits the size of messages may lie between the
+    /// connected server and the streams.
+    is_relayed: bool,
 }
 
 #[derive(Deserialize)]
@@ -78,13 +89,8 @@ struct StoredMessage {
 }
 
 impl System {
-    pub(crate) const fn new(
-        role: &'static str,
-        client: Client,
-        prefix: String,
-        denied: watch::Receiver<Option<String>>,
-    ) -> Self {
-        Self { role, client, prefix, level: 0, denied }
+    pub(crate) const fn new(role: &'static str, client: Rc<Client>, prefix: String) -> Self {
+        Self { role, client, prefix, level: 0, is_relayed: false }
     }
 
     /// Whether this is nats-server before 2.15. Such a server's snapshots are copies of its files,
@@ -93,17 +99,51 @@ impl System {
         self.level < LEVEL_CURRENT
     }
 
+    /// Whether we choose the window of a snapshot. Otherwise it is 8 MiB.
+    pub(crate) const fn takes_window(&self) -> bool {
+        self.level >= LEVEL_WINDOW
+    }
+
     pub(crate) fn is_nats_server(&self) -> bool {
-        self.client.server_info().go.starts_with("go")
+        self.client.server.borrow().go.starts_with("go")
     }
 
     /// The cluster of the connected server, or `None` if JetStream is reached through a domain or
     /// prefix, and so may be in another cluster.
     pub(crate) fn topology(&self) -> Option<Topology> {
-        (self.prefix == "$JS.API").then(|| match self.client.server_info().cluster {
-            Some(name) if !name.is_empty() => Topology::Cluster(name),
-            Some(_) | None => Topology::Standalone,
-        })
+        let name = self.client.server.borrow().cluster.clone();
+        let topology = if name.is_empty() { Topology::Standalone } else { Topology::Cluster(name) };
+        (self.prefix == "$JS.API").then_some(topology)
+    }
+
+    /// Whether a response with one of the stream's messages could close a leaf node connection.
+    pub(crate) fn may_overflow(&self, stream: &StreamInfo) -> bool {
+        let limit = Some(stream.config.number("max_msg_size")).filter(|limit| *limit > 0);
+        let largest = stream.state.bytes.min(limit.unwrap_or(u64::MAX));
+        self.is_relayed && largest > largest_fetched(self.client.max_payload())
+    }
+
+    /// The most deleted sequences to ask for. A longer list would not fit in a response, or would
+    /// be larger than the stream.
+    pub(crate) fn listed_max(&self, state: &StreamState) -> u64 {
+        // Half of `max_payload` leaves room for the rest of the info, and for further deletions.
+        let room = if self.is_relayed { self.client.max_payload() as u64 / 2 } else { 8 << 20 };
+        let digits = u64::from(state.last_seq.max(1).ilog10()) + 1;
+        room.min(state.bytes.max(64 << 10)) / (digits + 1)
+    }
+
+    /// Waits until the budget has room to download messages of this total size.
+    pub(crate) async fn reserve(&self, bytes: u64) -> Share {
+        // Base64 and the protocol add to the size.
+        let bytes = usize::try_from(bytes.saturating_add(bytes / 2 + (64 << 10)));
+        self.client.downlink.reserve(bytes.unwrap_or(usize::MAX).min(WINDOW_MAX)).await
+    }
+
+    /// How long the first attempt waits for a message on an idle link.
+    pub(crate) const fn first_wait(&self) -> Duration {
+        // A cluster drops requests during an election, so it should not be long. But of a message
+        // that crosses a leaf node connection, we see nothing until all of it has crossed.
+        Duration::from_secs(if self.is_relayed { 10 } else { 1 })
     }
 
     pub(crate) fn subject(&self, call: &str) -> String {
@@ -111,30 +151,44 @@ impl System {
     }
 
     /// Subscribes to a new inbox.
-    pub(crate) async fn inbox(&self) -> Result<(String, Subscriber)> {
+    pub(crate) fn inbox(&self) -> Result<(String, Subscriber)> {
         let inbox = self.client.new_inbox();
-        let subscriber = self.client.subscribe(inbox.clone()).await.map_err(Error::unavailable)?;
+        let subscriber = self.client.subscribe(&inbox)?;
         Ok((inbox, subscriber))
     }
 
-    /// Sends a request to any subject, once.
+    /// Sends a request to any subject, once. It fails after the link has been idle for `limit`.
     pub(crate) async fn request(
         &self,
         subject: &str,
-        body: Vec<u8>,
+        body: &[u8],
         limit: Duration,
-    ) -> Result<async_nats::Message> {
-        let role = self.role;
-        match timeout(limit, self.client.request(subject.to_owned(), body.into())).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(Error::unavailable(format!("{role}: {subject}: {error}"))),
-            Err(_) => Err(self.silence(subject)),
+    ) -> Result<Delivery> {
+        let mut response =
+            self.client.request(subject, body).map_err(|error| error.about(self.role))?;
+        let response = self.receive(&mut response, subject, limit).await?;
+        if response.status().is_some_and(|status| status.starts_with("503")) {
+            return Err(Error::unavailable(format!("{}: {subject}: no responders", self.role)));
         }
+        Ok(response)
     }
 
-    /// The error for a response that has not come.
+    /// The next message of a subscription. It fails after the link has been idle for `limit`.
+    pub(crate) async fn receive(
+        &self,
+        from: &mut Subscriber,
+        what: &str,
+        limit: Duration,
+    ) -> Result<Delivery> {
+        let message =
+            self.client.wait(limit, from.next()).await.ok_or_else(|| self.silence(what))?;
+        message.map_err(|error| error.about(self.role))
+    }
+
+    /// The error for a response that has not come. A denied request gets no response, so a
+    /// permissions violation explains the silence.
     pub(crate) fn silence(&self, what: &str) -> Error {
-        match &*self.denied.borrow() {
+        match &*self.client.denial.borrow() {
             Some(denial) => Error::failed(format!("{}: {denial}", self.role)),
             None => Error::unavailable(format!("{}: no response to {what}", self.role)),
         }
@@ -150,21 +204,17 @@ impl System {
         subjects: Vec<String>,
         filters: Vec<String>,
     ) -> Result<()> {
-        let mut denied = self.denied.clone();
-        denied.mark_unchanged();
+        self.client.denial.take();
         for filter in filters {
-            drop(self.client.subscribe(filter).await.map_err(Error::unavailable)?);
+            drop(self.client.subscribe(&filter)?);
         }
         for subject in subjects {
-            self.client.publish(subject, "+WPI".into()).await.map_err(Error::unavailable)?;
+            self.client.publish(&subject, None, b"+WPI")?;
         }
-        // The server reports any violation before it answers this request. The client library
-        // passes violations on from another task, so wait a little longer.
+        // The server reports any violation before it answers this request.
         self.apply("INFO", &Value::Null).await?;
-        match timeout(POLL_INTERVAL, denied.changed()).await {
-            Ok(Ok(())) => Err(self.silence("a test of permissions")),
-            Ok(Err(_)) | Err(_) => Ok(()),
-        }
+        let is_denied = self.client.denial.borrow().is_some();
+        if is_denied { Err(self.silence("a test of permissions")) } else { Ok(()) }
     }
 
     /// Parses a response of the API.
@@ -188,20 +238,21 @@ impl System {
         limit: Duration,
     ) -> Result<T> {
         let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
-        let response = self.request(&self.subject(call), body, limit).await?;
+        let response = self.request(&self.subject(call), &body, limit).await?;
         self.parse(call, &response.payload)
     }
 
     /// Makes an idempotent call, and repeats it while the system is unavailable.
     pub(crate) async fn call<T: DeserializeOwned>(&self, call: &str, body: &Value) -> Result<T> {
-        let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        // A cluster drops requests during an election, so the first attempt does not wait long.
-        let mut limit = Duration::from_secs(1);
+        let (mut limit, mut spent) = (self.first_wait(), Duration::ZERO);
         loop {
+            let start = Instant::now();
             match self.call_once(call, body, limit).await {
-                Err(error) if error.kind == Kind::Unavailable && Instant::now() < deadline => {}
+                Err(error) if error.kind == Kind::Unavailable && spent < RESPONSE_TIMEOUT => {}
                 result => return result,
             }
+            // Time during which the link was busy with other data does not count.
+            spent += start.elapsed().min(limit) + POLL_INTERVAL;
             limit = (limit * 2).min(RESPONSE_TIMEOUT / 4);
             sleep(POLL_INTERVAL).await;
         }
@@ -214,7 +265,7 @@ impl System {
 
     /// Asks for the API level, and refuses nats-server before 2.10.
     pub(crate) async fn read_level(&mut self) -> Result<()> {
-        let server = self.client.server_info();
+        let server = self.client.server.borrow().clone();
         let role = self.role;
         // No response can mean an election, or that there is no JetStream at all. Keep trying for a
         // minute only if the connected server says that it has JetStream.
@@ -228,6 +279,10 @@ impl System {
         self.level = account["api"]["level"].as_u64().unwrap_or(0);
         let version = server.version;
         let numbers: Vec<u64> = version.split('.').map_while(|part| part.parse().ok()).collect();
+        let is_elsewhere =
+            !server.jetstream || account["domain"].as_str().unwrap_or("") != server.domain;
+        // Earlier releases accept any size from a leaf node.
+        self.is_relayed = is_elsewhere && numbers >= vec![2, 11, 12];
         // With a domain or API prefix, the version belongs to the server that we are connected to,
         // which need not be the server with the streams.
         if self.level == 0 && self.topology().is_some() && numbers < vec![2, 10] {
@@ -308,8 +363,6 @@ impl System {
     }
 
     /// The first message at or after `seq`.
-    ///
-    /// Unlike a delivery, this response has the headers as they are stored, and needs no consumer.
     pub(crate) async fn next_message(&self, stream: &str, seq: u64) -> Result<Option<Message>> {
         self.next_match(stream, ">", seq).await
     }
@@ -321,12 +374,38 @@ impl System {
         filter: &str,
         seq: u64,
     ) -> Result<Option<Message>> {
+        if self.is_relayed {
+            let info = self.stream(stream).await?;
+            if self.may_overflow(&info) {
+                return scan::find(self, &info, filter, seq).await;
+            }
+        }
+        match self.fetch(stream, filter, seq, true).await? {
+            Some(message) => scan::confirm(self, stream, message).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`next_match`](Self::next_match), but always by a request, which is sent once unless it
+    /// `repeats`. The subject is [not exact](scan::confirm).
+    pub(crate) async fn fetch(
+        &self,
+        stream: &str,
+        filter: &str,
+        seq: u64,
+        repeats: bool,
+    ) -> Result<Option<Message>> {
         #[derive(Deserialize)]
         struct Response {
             message: StoredMessage,
         }
         let call = format!("STREAM.MSG.GET.{stream}");
-        let response = self.call(&call, &json!({"seq": seq.max(1), "next_by_subj": filter})).await;
+        let body = json!({"seq": seq.max(1), "next_by_subj": filter});
+        let response = if repeats {
+            self.call(&call, &body).await
+        } else {
+            self.call_once(&call, &body, 2 * self.first_wait()).await
+        };
         let Some(Response { message }) = unless(MESSAGE_NOT_FOUND, response)? else {
             return Ok(None);
         };
@@ -336,7 +415,7 @@ impl System {
             time: nanos(&message.time).unwrap_or(0),
             headers: decode(&message.hdrs).map_err(Error::failed)?,
             payload: decode(&message.data).map_err(Error::failed)?,
-            subject: message.subject,
+            subject: message.subject.into(),
         }))
     }
 
@@ -358,6 +437,12 @@ impl System {
 pub(crate) enum Topology {
     Standalone,
     Cluster(String),
+}
+
+/// The size of the largest message whose JSON response, with Base64 and a long subject, fits into
+/// `max_payload`.
+pub(crate) const fn largest_fetched(max_payload: usize) -> u64 {
+    max_payload.saturating_sub(16 << 10) as u64 / 4 * 3
 }
 
 /// Turns the API error with `err_code` into `Ok(None)`. Other errors pass through.

@@ -4,7 +4,7 @@
 //! marker. A message has its subject as the record's name. The other records have sequence 0, and
 //! their name says what they hold.
 
-use ringmesh_base::backup::{CONSUMERS, MAGIC, Record, RecordHead, STATE};
+use ringmesh_base::backup::{CONSUMERS, Record, RecordHead, STATE};
 use serde::Serialize;
 
 use crate::consumers::Consumer;
@@ -20,9 +20,8 @@ pub(crate) enum Entry {
     End,
 }
 
-/// Writes everything that precedes the messages.
+/// Writes what lies between the magic number and the messages.
 pub(crate) fn write_head(out: &mut Vec<u8>, state: &StreamState, consumers: &[Consumer]) {
-    out.extend_from_slice(MAGIC);
     write_json(out, STATE, &StreamState { consumer_count: consumers.len(), ..state.clone() });
     for consumer in consumers {
         write_json(out, &format!("{CONSUMERS}{}", consumer.config.name()), consumer);
@@ -36,7 +35,7 @@ fn write_json(out: &mut Vec<u8>, name: &str, value: &impl Serialize) {
 
 pub(crate) fn write_message(out: &mut Vec<u8>, message: &Message) {
     let Message { seq, time, subject, headers, payload } = message;
-    Record { name: subject.as_bytes(), time: *time, seq: *seq, headers, payload }.encode(out);
+    Record { name: subject, time: *time, seq: *seq, headers, payload }.encode(out);
 }
 
 /// Reads an entry, and returns it with its length in bytes. `None` if it is incomplete.
@@ -46,12 +45,11 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Option<(Entry, usize)>> {
         .map_err(|error| Error::failed(format!("invalid entry in a backup: {error}")))?;
     let Some(record) = head.and_then(|head| head.parse_record(&mut rest)) else { return Ok(None) };
     let Record { name, time, seq, headers, payload } = record;
-    let subject = String::from_utf8(name.to_vec())
-        .map_err(|_| Error::failed(format!("the subject of message {seq} is not UTF-8")))?;
+    let subject = String::from_utf8_lossy(name);
     let invalid = |error| Error::failed(format!("invalid entry {subject} in a backup: {error}"));
     let entry = if seq > 0 {
         let (headers, payload) = (headers.to_vec(), payload.to_vec());
-        Entry::Message(Message { seq, time, subject, headers, payload })
+        Entry::Message(Message { seq, time, subject: name.to_vec(), headers, payload })
     } else if subject == STATE {
         Entry::State(serde_json::from_slice(payload).map_err(invalid)?)
     } else if let Some(name) = subject.strip_prefix(CONSUMERS) {
@@ -87,7 +85,7 @@ mod tests {
         write_head(&mut out, &state, &[consumer.clone()]);
         write_message(&mut out, &message);
         Record::END.encode(&mut out);
-        let mut rest = out.strip_prefix(MAGIC).unwrap();
+        let mut rest = &out[..];
         let consumer = Entry::Consumer(consumer.into());
         for expected in [Entry::State(state), consumer, Entry::Message(message), Entry::End] {
             let (entry, len) = read(rest).unwrap().unwrap();

@@ -4,15 +4,16 @@
 //! the CLI saves a URL and its credentials.
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
 
-use async_nats::{AuthError, ConnectOptions, Event, ServerAddr};
+use ringmesh_auth::UserKey;
+use ringmesh_base::files::decode_text;
+use ringmesh_transport::tls::TlsOptions;
 use serde::Deserialize;
-use serde_json::{Map, Value};
-use tokio::sync::watch;
+use serde_json::{Map, Value, json};
 
 use crate::api::System;
+use crate::client::Client;
+use crate::dial::{self, Dialer};
 use crate::error::{Error, Result};
 
 /// How to reach a system. The fields are named as in a context file.
@@ -53,31 +54,24 @@ async fn open(role: &'static str, access: &Access) -> Result<System> {
         None => access.clone(),
     };
     let urls = access.url.as_deref().unwrap_or("nats://127.0.0.1:4222").split(',');
-    let servers = urls.map(|url| url.trim().parse::<ServerAddr>().map_err(Error::failed));
-    let servers = servers.collect::<Result<Vec<_>>>()?;
-    // The client library ignores credentials in a URL. The CLI prefers them to all others.
-    if let Some(server) = servers.iter().find(|server| server.username().is_some()) {
+    let urls = urls.map(str::trim).filter(|url| !url.is_empty()).map(dial::parse_url);
+    let urls = urls.collect::<Result<Vec<_>>>()?;
+    // The CLI prefers the credentials in a URL to all others.
+    if let Some(url) = urls.iter().find(|url| !url.username().is_empty()) {
         let decode = |text| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into();
-        access.user = server.username().map(decode);
-        access.password = server.password().map(decode);
+        access.user = Some(decode(url.username()));
+        access.password = url.password().map(decode);
     }
-    let (denials, denied) = watch::channel(None);
-    let options = access.connect_options()?.event_callback(move |event| {
-        if let Event::ServerError(error) = event
-            && error.to_string().to_lowercase().contains("permissions violation")
-        {
-            denials.send_replace(Some(error.to_string()));
-        }
-        async {}
-    });
-    let client = options.connect(servers).await;
-    let client = client.map_err(|error| Error::failed(format!("cannot connect: {error}")))?;
+    let (secrets, key, tls) = (access.secrets()?, access.user_key()?, access.tls()?);
+    let dialer = Dialer { urls, secrets, key, tls, tls_first: access.tls_first };
+    let client =
+        Client::connect(dialer, access.inbox_prefix.as_deref().unwrap_or("_INBOX")).await?;
     let prefix = match (&access.jetstream_domain, &access.jetstream_api_prefix) {
         (Some(domain), _) => format!("$JS.{domain}.API"),
         (None, Some(prefix)) => prefix.trim_end_matches('.').to_owned(),
         (None, None) => "$JS.API".to_owned(),
     };
-    Ok(System::new(role, client, prefix, denied))
+    Ok(System::new(role, client, prefix))
 }
 
 impl Access {
@@ -100,57 +94,48 @@ impl Access {
         }
     }
 
-    fn connect_options(&self) -> Result<ConnectOptions> {
-        let mut options = ConnectOptions::new()
-            .name("ringmesh migrate")
-            .connection_timeout(Duration::from_secs(15))
-            // nats-server's flow control lets 32 MiB of small messages arrive at once.
-            .subscription_capacity(1 << 20)
-            .request_timeout(None);
-        match (&self.user, &self.password, &self.token) {
+    /// The fields of CONNECT for a password or a token.
+    fn secrets(&self) -> Result<Value> {
+        Ok(match (&self.user, &self.password, &self.token) {
             (Some(user), Some(password), _) => {
-                options = options.user_and_password(user.clone(), literal_secret(password)?);
+                json!({"user": user, "pass": literal_secret(password)?})
             }
             // A user name without a password is a token, as in `nats://token@host`.
             (Some(token), None, _) | (None, _, Some(token)) => {
-                options = options.token(literal_secret(token)?);
+                json!({"auth_token": literal_secret(token)?})
             }
-            (None, _, None) => {}
-        }
-        if let Some(creds) = &self.creds {
-            options = options.credentials(&file_secret(creds)?).map_err(Error::failed)?;
+            (None, _, None) => json!({}),
+        })
+    }
+
+    fn user_key(&self) -> Result<Option<UserKey>> {
+        let text = if let Some(creds) = &self.creds {
+            file_secret(creds)?
         } else if let (Some(jwt), Some(seed)) = (&self.user_jwt, &self.user_seed) {
-            let pair = nkeys::KeyPair::from_seed(&read_seed(seed)?).map_err(Error::failed)?;
-            let pair = Arc::new(pair);
             // Every JWT starts with `eyJ`, the Base64 of `{"`. Any other text says where to find
             // it.
             let jwt = if jwt.starts_with("eyJ") { jwt.clone() } else { file_secret(jwt)? };
-            options = options.jwt(jwt.trim().to_owned(), move |nonce| {
-                let signature = pair.sign(&nonce).map_err(AuthError::new);
-                async { signature }
-            });
+            format!("{jwt}\n{}", read_seed(seed)?)
         } else if let Some(nkey) = &self.nkey {
-            options = options.nkey(read_seed(nkey)?);
+            read_seed(nkey)?
+        } else {
+            return Ok(None);
+        };
+        let key =
+            UserKey::from_file(&text).map_err(|error| Error::failed(error).about("credentials"))?;
+        if self.creds.is_some() && key.jwt().is_none() {
+            return Err(Error::failed("the credentials file has no user JWT"));
         }
-        match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => {
-                options = options.add_client_certificate(path(cert), path(key)).require_tls(true);
-            }
-            (None, None) => {}
-            (Some(_), None) | (None, Some(_)) => {
-                return Err(Error::failed("a client certificate and its key are needed together"));
-            }
+        Ok(Some(key))
+    }
+
+    fn tls(&self) -> Result<TlsOptions> {
+        if self.cert.is_some() != self.key.is_some() {
+            return Err(Error::failed("a client certificate and its key are needed together"));
         }
-        if let Some(ca) = &self.ca {
-            options = options.add_root_certificates(path(ca)).require_tls(true);
-        }
-        if self.tls_first {
-            options = options.tls_first();
-        }
-        if let Some(prefix) = &self.inbox_prefix {
-            options = options.custom_inbox_prefix(prefix);
-        }
-        Ok(options)
+        let file = |name: Option<&str>| name.map(path).unwrap_or_default();
+        let ca = self.ca.as_deref().map(path);
+        Ok(TlsOptions::new(file(self.cert.as_deref()), file(self.key.as_deref()), ca))
     }
 }
 
@@ -167,7 +152,8 @@ fn read_context(name: &str) -> Result<Access> {
 }
 
 fn parse_context(text: &[u8]) -> Result<Access> {
-    let mut fields: Map<String, Value> = serde_json::from_slice(text).map_err(Error::failed)?;
+    let mut fields: Map<String, Value> =
+        serde_json::from_str(&decode_text(text)).map_err(Error::failed)?;
     // The CLI writes an empty string for a setting that is not set.
     fields.retain(|_, value| value != "");
     let unsupported = ["socks_proxy", "nsc", "windows_cert_store"];
@@ -202,7 +188,8 @@ fn resolve(text: &str) -> Option<Result<String>> {
 }
 
 fn read_file(name: &str) -> Result<String> {
-    std::fs::read_to_string(path(name)).map_err(|error| Error::failed(error).about(name))
+    let bytes = std::fs::read(path(name)).map_err(|error| Error::failed(error).about(name))?;
+    Ok(decode_text(&bytes).into_owned())
 }
 
 /// A secret that is given as a URI or as the name of a file.
@@ -215,9 +202,9 @@ fn literal_secret(text: &str) -> Result<String> {
     resolve(text).map_or_else(|| Ok(text.to_owned()), |secret| Ok(secret?.trim_end().to_owned()))
 }
 
-/// A user's seed. Its file may have comments around it, as a credentials file does.
+/// A user's seed. Its file may have comments around it, or be a credentials file.
 fn read_seed(text: &str) -> Result<String> {
-    let is_seed = |line: &str| line.starts_with("SU") && nkeys::KeyPair::from_seed(line).is_ok();
+    let is_seed = |line: &str| UserKey::from_seed(line).is_ok();
     let content = if is_seed(text) { text.to_owned() } else { file_secret(text)? };
     let seed = content.lines().map(str::trim).find(|line| is_seed(line));
     seed.map(str::to_owned).ok_or_else(|| Error::failed("the NKey file has no user seed"))

@@ -25,7 +25,8 @@ use crate::api::System;
 use crate::error::{Error, Result};
 use crate::info::{Config, ConsumerInfo, Cursor, StreamInfo};
 use crate::message::Message;
-use crate::plan::{Method, Move};
+use crate::plan::{Method, Move, Stream};
+use crate::scan::{Kept, Reader};
 use crate::transfer::Snapshot;
 use crate::{Migration, legacy, pending, verify};
 
@@ -160,8 +161,8 @@ pub(crate) fn reports_pending(origin: &System, stream: &StreamInfo, info: &Consu
     if origin.is_legacy() {
         return legacy::is_in_snapshot(stream, info);
     }
-    let is_clustered = stream.cluster.as_ref().is_some_and(|group| !group.name.is_empty());
-    !(origin.is_nats_server() && is_clustered)
+    // A stream's info names a cluster even on a single leaf node. A consumer's does not.
+    !(origin.is_nats_server() && info.cluster.is_some())
 }
 
 fn report_probe(migration: &Migration, step: &Move, info: &ConsumerInfo) {
@@ -180,15 +181,19 @@ pub(crate) fn report_counts(migration: &Migration, step: &Move, consumer: &str) 
 }
 
 /// The consumers of a stream that applications have stopped using, configured for the destination.
-pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consumer>> {
+///
+/// With `keeps`, it also returns the stream's messages if it has come by them.
+pub(crate) async fn read(
+    migration: &Migration,
+    step: &Move,
+    keeps: bool,
+) -> Result<(Vec<Consumer>, Option<Kept>)> {
     let (origin, name) = (&migration.origin, step.name());
-    if step.origin.consumers.is_empty() {
-        return Ok(Vec::new());
-    }
-    let saved = if origin.is_legacy() {
-        legacy::consumers(origin, &step.origin).await?
+    let keeps = keeps && Kept::has_room_for(&step.origin.info.state);
+    let (saved, kept) = if origin.is_legacy() {
+        legacy::consumers(origin, &step.origin, keeps).await?
     } else {
-        Snapshot::open(origin, name, true).await?.consumers
+        from_snapshot(origin, &step.origin, keeps).await?
     };
     // A `direct` consumer is the server's own temporary reader for a mirror or source, and is not
     // copied.
@@ -239,7 +244,32 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
         Ok(Some(consumer))
     });
     let consumers: Vec<_> = reads.buffered(8).try_collect().await?;
-    Ok(consumers.into_iter().flatten().collect())
+    Ok((consumers.into_iter().flatten().collect(), kept))
+}
+
+/// The consumers as a snapshot has them, and with `keeps` perhaps the messages.
+async fn from_snapshot(
+    origin: &System,
+    stream: &Stream,
+    keeps: bool,
+) -> Result<(Vec<Consumer>, Option<Kept>)> {
+    // The consumers come first in a snapshot, but a MiB or more of messages arrives with them. So
+    // take none if it would say no more than the infos do.
+    let is_in_info = |info: &ConsumerInfo| {
+        // With a `max_deliver` of 1, an info hides the messages that the consumer has given up.
+        let has_details = info.has_details() || info.config.number("max_deliver") == 1;
+        origin.is_nats_server() && !(has_details && reports_pending(origin, &stream.info, info))
+    };
+    if stream.consumers.iter().all(is_in_info) {
+        return Ok((legacy::from_infos(stream, BTreeMap::new()), None));
+    }
+    let share = origin.reserve(if keeps { stream.info.state.bytes } else { 256 << 10 }).await;
+    let mut snapshot = Snapshot::open(origin, stream.info.name(), true, Some(share)).await?;
+    let (consumers, state) = (std::mem::take(&mut snapshot.consumers), snapshot.state.clone());
+    if !keeps {
+        return Ok((consumers, None));
+    }
+    Ok((consumers, Some(Kept::read(Reader::Snapshot(Box::new(snapshot)), state).await?)))
 }
 
 /// Compares the sourcing consumers of a stream's copy with the origin's. Returns the names of the

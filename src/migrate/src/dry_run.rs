@@ -11,7 +11,7 @@
 //! What a stand-in cannot show is computed: the account's usage, overlapping subjects, and the
 //! limits of single messages, for which every message of the origin is read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::HumanBytes;
@@ -20,21 +20,23 @@ use ringmesh_base::subject::{self, Subject};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::api::{PIPELINE, System, Topology};
+use crate::api::{PIPELINE, STREAM_NOT_FOUND, System, Topology};
 use crate::error::{Kind, Result};
-use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState};
+use crate::info::{Config, ConsumerInfo, StreamInfo};
 use crate::message::Message;
 use crate::phases::{PARALLEL, persist};
 use crate::plan::{Method, Move};
 use crate::scale_up::ScaleUp;
 use crate::scan::Reader;
-use crate::sources::{self, Trail};
+use crate::sources::Trail;
 use crate::staging::{self, FEED_PREFIX, MARK};
 use crate::{Migration, consumers, legacy, pending, verify, whole};
 
 /// The start of the names of stand-ins. It begins with [`FEED_PREFIX`], like the names of the
 /// temporary streams that feed live copies.
 const STAND_IN_PREFIX: &str = "_MIGRATE_DRY_RUN_";
+const ZONE: &str = "Nats-Schedule-Time-Zone";
+const SUBJECTS_OVERLAP: u16 = 10065;
 const TOO_MANY_STREAMS: u16 = 10027;
 
 /// Reports each obstacle to `moves`, and fails if there is any.
@@ -70,7 +72,7 @@ pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
             .filter(|(step, _)| existing.iter().any(|copy| copy.name() == step.name()) == has_copy);
         let trials = stream::iter(steps).for_each_concurrent(PARALLEL, |(step, contents)| {
             let config = stand_in(migration, step, contents, &account, has_copy);
-            try_stand_in(migration, step, config, has_copy)
+            try_stand_in(migration, step, config, &contents.schedules, has_copy)
         });
         trials.await;
     }
@@ -259,6 +261,8 @@ struct Contents {
     /// The number of [bookmarks](crate::sources) that the copy needs: empty messages that only
     /// record how far a source has been copied.
     bookmarks: usize,
+    /// The stream's schedules without their payloads, one for each pattern and time zone.
+    schedules: Vec<Message>,
 }
 
 /// Reads all messages of a stream, and names the first that the destination would refuse.
@@ -267,8 +271,10 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
     let (max_payload, is_nats_server) =
         (destination.client.max_payload(), destination.is_nats_server());
     let (mut trail, mut refused) = (Trail::default(), 0_u64);
-    let mut first_refused = None;
-    let (mut reader, _) = Reader::open(origin, step.name()).await?;
+    let (mut first_refused, mut schedules, mut patterns) = (None, Vec::new(), BTreeSet::new());
+    let (mut reader, _) =
+        Reader::open(origin, step.name(), origin.reserve(step.origin.info.state.bytes).await)
+            .await?;
     while let Some(message) = reader.next().await? {
         let message = message.without_source_identity();
         report.advance(message.size());
@@ -277,8 +283,16 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
         if let Some(why) = refusal(&message, &step.target, max_payload, is_nats_server) {
             refused += 1;
             first_refused.get_or_insert((message.seq, why));
+        } else if let Some(pattern) = message.header("Nats-Schedule")
+            && step.target.has("allow_msg_schedules")
+            // There may be millions of jobs for single dates, which need no time zone.
+            && !pattern.starts_with("@at ")
+            && patterns.insert((pattern.to_owned(), message.header(ZONE).map(str::to_owned)))
+        {
+            schedules.push(Message { payload: Vec::new(), ..message });
         }
     }
+    drop(reader);
     if let Some((seq, why)) = first_refused {
         let text =
             format!("the destination refuses {refused} of its messages. Message {seq} {why}");
@@ -291,7 +305,7 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
     }
     let is_whole = step.method == Method::Whole;
     let bookmarks = trail.bookmarks(&step.origin.info, &step.positions).len();
-    Ok(Contents { bookmarks: if is_whole { bookmarks } else { 0 } })
+    Ok(Contents { bookmarks: if is_whole { bookmarks } else { 0 }, schedules })
 }
 
 /// Why a server would not restore a message, and the remedy.
@@ -318,13 +332,13 @@ fn refusal(
     if message.headers.len() > STORED_HEADERS_MAX as usize {
         return Some("has more than 64 KiB of headers: delete it".to_owned());
     }
-    let error = Subject::parse(message.subject.as_bytes()).err()?;
+    let error = Subject::parse(&message.subject).err()?;
     Some(format!("has a subject that {error}: delete it"))
 }
 
 fn stand_in_name(stream: &str) -> String {
     debug_assert!(STAND_IN_PREFIX.starts_with(FEED_PREFIX));
-    format!("{STAND_IN_PREFIX}{}", sources::hash(stream))
+    format!("{STAND_IN_PREFIX}{}", ringmesh_proto::route::node_hash(stream))
 }
 
 fn feed_stand_in_name(step: &Move) -> String {
@@ -377,10 +391,18 @@ fn stand_in(
 /// Creates the stand-in of a stream, and reports what the destination refuses. A live copy, which
 /// is made while the applications run, is fed through a temporary stream, so that stream gets a
 /// stand-in too.
-async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_copy: bool) {
+async fn try_stand_in(
+    migration: &Migration,
+    step: &Move,
+    config: Config,
+    schedules: &[Message],
+    has_copy: bool,
+) {
     let (report, name) = (&migration.report, step.name());
     let remedy = "Change that, or the limits of the destination's account or servers";
-    match restore_empty(migration, name, &config).await {
+    // The stand-in replaces this trial. If its settings are refused too, they are the cause.
+    let trial = try_schedules(migration, name, &config, schedules).await;
+    match restore(migration, name, &config, &[]).await {
         Ok(()) => {}
         // The existing copy already counts towards the limit, and the real run adds no stream.
         Err(error) if has_copy && error.kind == Kind::Api(TOO_MANY_STREAMS) => return,
@@ -389,6 +411,18 @@ async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_co
             let text = format!("its settings or its {size} are refused. {remedy} ({error})");
             return report.obstacle(name, text);
         }
+    }
+    if let Err(error) = try_final_settings(&migration.destination, step).await {
+        report.obstacle(name, format!("its settings are refused. Change them ({error})"));
+    }
+    if let Err(error) = trial {
+        let zones: BTreeSet<_> =
+            schedules.iter().filter_map(|message| message.header(ZONE)).collect();
+        let text = format!(
+            "a schedule is refused. Delete it, or install these time zones at the destination: \
+             {zones:?} ({error})"
+        );
+        report.obstacle(name, text);
     }
     let consumers = step.origin.consumers.iter();
     // Leave out the consumers that end with their client, and the consumers that mirrors and
@@ -419,7 +453,7 @@ async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_co
             "max_bytes": 1024,
         }));
         feed.set_metadata(MARK, name);
-        if let Err(error) = restore_empty(migration, name, &feed).await {
+        if let Err(error) = restore(migration, name, &feed, &[]).await {
             let text = format!(
                 "a live copy needs a second stream with one replica. Allow that, or use only \
                  --cutover ({error})"
@@ -429,13 +463,49 @@ async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_co
     }
 }
 
+/// Has the destination check the settings that a stand-in must not have, and that a copy gets only
+/// when it is opened: the real subjects, the transform and `republish`. A server checks the
+/// settings of an update before it finds that there is no such stream.
+async fn try_final_settings(destination: &System, step: &Move) -> Result<()> {
+    let mut config = step.target.clone();
+    config.set("name", format!("{}_ABSENT", stand_in_name(step.name())));
+    match destination.update_stream(&config).await {
+        // The subjects may be those of the stream's own copy. `check_neighbours` finds the others.
+        Err(error) if matches!(error.kind, Kind::Api(STREAM_NOT_FOUND | SUBJECTS_OVERLAP)) => {
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+/// Restores `schedules` into a stand-in. Only the destination knows which time zones it has.
+async fn try_schedules(
+    migration: &Migration,
+    name: &str,
+    config: &Config,
+    schedules: &[Message],
+) -> Result<()> {
+    if schedules.is_empty() {
+        return Ok(());
+    }
+    let mut config = config.clone();
+    // The stand-in may reserve less than a message needs.
+    if (1..4096).contains(&config.number("max_bytes")) {
+        config.set("max_bytes", 4096);
+    }
+    restore(migration, name, &config, schedules).await
+}
+
 /// Restores and updates a stand-in, with the same requests and permissions as a copy.
-async fn restore_empty(migration: &Migration, name: &str, config: &Config) -> Result<()> {
+async fn restore(
+    migration: &Migration,
+    name: &str,
+    config: &Config,
+    messages: &[Message],
+) -> Result<()> {
     let destination = &migration.destination;
     persist(migration, name, async || {
-        let mut restore = staging::replace(destination, config).await?;
-        restore.begin(&StreamState::default(), &[]).await?;
-        restore.finish().await?;
+        staging::restore(destination, config, messages).await?;
         destination.update_stream(config).await
     })
     .await

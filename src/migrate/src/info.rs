@@ -1,7 +1,10 @@
 //! The parts of the JetStream API's responses that a migration needs.
 
+use ringmesh_base::subject;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+
+use crate::message::EVENTS;
 
 /// The configuration of a stream, a source or a consumer.
 ///
@@ -96,7 +99,14 @@ impl Config {
 
     /// Whether a stream gains messages without any client.
     pub(crate) fn generates_messages(&self) -> bool {
-        self.has("allow_msg_schedules") || self.has("subject_delete_marker_ttl")
+        self.has("allow_msg_schedules")
+            || self.has("subject_delete_marker_ttl")
+            || self.records_events()
+    }
+
+    /// Whether a stream stores advisories, so that our own requests add messages to it.
+    pub(crate) fn records_events(&self) -> bool {
+        self.subjects().any(|filter| subject::overlap(filter.as_bytes(), EVENTS))
     }
 
     /// Whether a consumer belongs to a mirror or a source, whose server acknowledges for it.
@@ -120,9 +130,9 @@ impl Config {
     }
 
     /// Whether one of the [`filters`](Self::filters) matches a subject.
-    pub(crate) fn accepts(&self, subject: &str) -> bool {
+    pub(crate) fn accepts(&self, subject: &[u8]) -> bool {
         let mut filters = self.filters().into_iter();
-        filters.any(|filter| ringmesh_base::subject::matches(filter.as_bytes(), subject.as_bytes()))
+        filters.any(|filter| subject::matches(filter.as_bytes(), subject))
     }
 
     /// A stream's subjects.
@@ -197,6 +207,13 @@ impl StreamInfo {
         self.mirror.iter().chain(&self.sources)
     }
 
+    /// Whether the stream has replicas, but no leader. Any replica then reports its own state,
+    /// which may be out of date.
+    pub(crate) fn lacks_leader(&self) -> bool {
+        self.config.number("num_replicas") > 1
+            && self.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_empty())
+    }
+
     /// Whether all replicas have all messages.
     pub(crate) fn is_replicated(&self) -> bool {
         let wanted = self.config.number("num_replicas");
@@ -231,6 +248,11 @@ impl StreamState {
         (self.last_seq + 1).saturating_sub(self.first_seq + self.messages)
     }
 
+    /// The bytes of an average message.
+    pub(crate) fn mean_size(&self) -> u64 {
+        self.bytes / self.messages.max(1)
+    }
+
     /// The lowest sequence that may have a message.
     pub(crate) fn start(&self) -> u64 {
         if self.messages == 0 { self.last_seq + 1 } else { self.first_seq }
@@ -240,7 +262,6 @@ impl StreamState {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Cluster {
-    pub(crate) name: String,
     pub(crate) leader: String,
     replicas: Vec<Replica>,
 }
@@ -281,6 +302,13 @@ impl ConsumerInfo {
         })
     }
 
+    /// Whether a consumer of a replicated stream has no leader, so that this info may be out of
+    /// date, or have a state of zeros.
+    pub(crate) fn lacks_leader(&self) -> bool {
+        !self.is_transient()
+            && self.cluster.as_ref().is_none_or(|cluster| cluster.leader.is_empty())
+    }
+
     /// The first sequence that the consumer may still need. Every earlier message is acknowledged,
     /// or precedes `opt_start_seq`.
     pub(crate) fn first_unacknowledged(&self) -> u64 {
@@ -296,6 +324,12 @@ impl ConsumerInfo {
     /// Whether workers have deliveries to acknowledge, which must stay pending in the copy.
     pub(crate) fn has_open_jobs(&self) -> bool {
         self.num_ack_pending > 0 && self.config.takes_acks() && !self.is_transient()
+    }
+
+    /// Whether the consumer's state has more than its positions. That of a transient consumer, such
+    /// as a bucket's watcher, does not matter.
+    pub(crate) fn has_details(&self) -> bool {
+        self.has_open_jobs() || (self.num_redelivered > 0 && !self.is_transient())
     }
 
     /// Whether a mirror or source has created the consumer, so that the stream keeps each message

@@ -8,17 +8,23 @@
 //! Only the cutover may take such a snapshot, because the applications have stopped by then. While
 //! a snapshot is being sent, nats-server 2.10 and 2.11 refuse to delete messages, and a work queue
 //! keeps the jobs that are acknowledged meanwhile.
+//!
+//! The messages of the snapshot are [kept](Kept) for the copy if they fit into memory.
 
 use std::collections::BTreeMap;
 
+use ringmesh_base::backup::block::{Record, hasher};
 use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
+use roaring::RoaringTreemap;
 use serde_json::{Value, json};
 
 use crate::api::{RESPONSE_TIMEOUT, System};
 use crate::consumers::{Consumer, Pending, Progress};
 use crate::error::{Error, Kind, Result};
 use crate::info::{ConsumerInfo, StreamInfo};
+use crate::message::Message;
 use crate::plan::Stream;
+use crate::scan::{self, Kept};
 use crate::transfer::Download;
 
 /// The error code of a failed snapshot request, for example while another snapshot is in progress.
@@ -34,17 +40,40 @@ const FILE_MAX: u64 = 256 << 20;
 ///
 /// A consumer whose pending deliveries cannot be read goes back to its acknowledgement floor. It
 /// then repeats the messages above the floor instead of losing any.
-pub(crate) async fn consumers(origin: &System, stream: &Stream) -> Result<Vec<Consumer>> {
-    let mut files = BTreeMap::new();
-    if needs_snapshot(stream) {
-        files = read_files(origin, stream.info.name()).await?;
+///
+/// With `keeps`, it also returns the stream's messages if it has come by them.
+pub(crate) async fn consumers(
+    origin: &System,
+    stream: &Stream,
+    keeps: bool,
+) -> Result<(Vec<Consumer>, Option<Kept>)> {
+    if !needs_snapshot(stream) {
+        return Ok((from_infos(stream, BTreeMap::new()), None));
     }
+    let name = stream.info.name();
+    let (mut state, mut present) = (stream.info.state.clone(), None);
+    if keeps {
+        let (info, listed) = scan::list(origin, name).await?;
+        state = info.state;
+        present = listed;
+    }
+    let (files, messages) = read_files(origin, &stream.info, present.as_ref()).await?;
+    // If a message is corrupt or has been removed meanwhile, leave it to the server to say so.
+    let is_complete = present.is_some_and(|present| present.len() == messages.len() as u64);
+    Ok((from_infos(stream, files), is_complete.then_some(Kept { state, messages })))
+}
+
+/// The consumers of a stream by their infos, and by the state `files` that some of them have.
+pub(crate) fn from_infos(
+    stream: &Stream,
+    mut files: BTreeMap<String, ConsumerFile>,
+) -> Vec<Consumer> {
     let consumers = stream.consumers.iter().map(|info| {
         let mut config = info.config.clone();
         config.set("name", &*info.name);
         Consumer { config, state: progress(info, files.remove(&info.name)) }
     });
-    Ok(consumers.collect())
+    consumers.collect()
 }
 
 /// Fails if [`consumers()`] needs a snapshot that permissions deny. It starts no snapshot: it sends
@@ -63,13 +92,7 @@ pub(crate) async fn check_permission(origin: &System, stream: &Stream) -> Result
 
 /// Whether reading the consumers means receiving the whole stream.
 pub(crate) fn needs_snapshot(stream: &Stream) -> bool {
-    stream.consumers.iter().any(|info| {
-        // `has_open_jobs` means that workers have yet to acknowledge deliveries. A transient
-        // consumer, such as a bucket's watcher, ends with its client, so its details do not matter.
-        let has_details =
-            info.has_open_jobs() || (info.num_redelivered > 0 && !info.is_transient());
-        has_details && is_in_snapshot(&stream.info, info)
-    })
+    stream.consumers.iter().any(|info| info.has_details() && is_in_snapshot(&stream.info, info))
 }
 
 /// Whether the stream's leader has the consumer's state in a file.
@@ -107,17 +130,25 @@ fn progress(info: &ConsumerInfo, file: Option<ConsumerFile>) -> Progress {
     state
 }
 
-/// The state files in a snapshot, by consumer.
-async fn read_files(origin: &System, stream: &str) -> Result<BTreeMap<String, ConsumerFile>> {
+/// The state files in a snapshot, by consumer, and the messages with the `wanted` sequences.
+async fn read_files(
+    origin: &System,
+    stream: &StreamInfo,
+    wanted: Option<&RoaringTreemap>,
+) -> Result<(BTreeMap<String, ConsumerFile>, Vec<Message>)> {
     let invalid = |why: &str| Error::failed(format!("origin: cannot read a snapshot: {why}"));
-    let mut download = match Download::open(origin, stream, true).await {
+    // The blocks have deleted messages too, so the stream's size says little about the snapshot's.
+    let share = origin.reserve(stream.state.bytes.max(8 << 20)).await;
+    let mut download = match Download::open(origin, stream.name(), true, Some(share)).await {
         Err(error) if error.kind == Kind::Api(SNAPSHOT_FAILED) => Err(Error::unavailable(error)),
         result => result,
     }?;
-    let (mut files, mut long_name) = (BTreeMap::new(), None);
+    let (mut files, mut messages, mut long_name) = (BTreeMap::new(), Vec::new(), None);
     loop {
         let block = download.take(BLOCK).await?.first_chunk().expect("a block was taken");
-        let Some(header) = TarHeader::parse(block).map_err(invalid)? else { return Ok(files) };
+        let Some(header) = TarHeader::parse(block).map_err(invalid)? else {
+            return Ok((files, messages));
+        };
         let len = usize::try_from(header.size).ok().filter(|_| header.size <= FILE_MAX);
         let len = len.ok_or_else(|| invalid("a file is too long"))?;
         let content = &download.take(len.next_multiple_of(BLOCK)).await?[..len];
@@ -132,6 +163,29 @@ async fn read_files(origin: &System, stream: &str) -> Result<BTreeMap<String, Co
         } else if let Some(consumer) = consumer {
             let file = ConsumerFile::parse(content).ok_or_else(|| invalid(&name))?;
             files.insert(consumer.to_owned(), file);
+        } else if let Some(wanted) = wanted
+            && let Some(number) =
+                name.strip_prefix("msgs/").and_then(|rest| rest.strip_suffix(".blk"))
+        {
+            read_block(content, &format!("{}-{number}", stream.name()), wanted, &mut messages);
+        }
+    }
+}
+
+/// Appends the `wanted` messages of a block, up to its first corrupt record.
+fn read_block(mut block: &[u8], name: &str, wanted: &RoaringTreemap, messages: &mut Vec<Message>) {
+    let hasher = hasher(name);
+    while let Some(record) = Record::parse_verified(block, &hasher) {
+        block = &block[record.len..];
+        let seq = record.seq();
+        if record.is_message()
+            && wanted.contains(seq)
+            && messages.last().is_none_or(|last| last.seq < seq)
+        {
+            let (headers, payload) = record.body.split_at(record.headers().len());
+            let (subject, headers, payload) =
+                (record.subject.into(), headers.into(), payload.into());
+            messages.push(Message { seq, time: record.time, subject, headers, payload });
         }
     }
 }

@@ -25,9 +25,11 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `cli`, `connect` | the options, and the contexts and credentials of the `nats` CLI |
+//! | `client`, `dial`, `wire` | a NATS client that leaves stored bytes as they are |
+//! | `budget` | the limit on the bytes in flight |
 //! | `api`, `info` | requests to one system, and their responses |
 //! | `message`, `archive`, `transfer` | messages, the backup format, snapshots and restores |
-//! | `scan` | reads a range of messages without a snapshot |
+//! | `scan`, `direct` | read a range of messages without a snapshot |
 //! | `legacy` | the consumers of nats-server before 2.15 |
 //! | `plan` | which streams move, how, in what order, and what is lost |
 //! | `dry_run` | finds what the destination would refuse |
@@ -46,9 +48,13 @@
 
 mod api;
 mod archive;
+mod budget;
 mod cli;
+mod client;
 mod connect;
 mod consumers;
+mod dial;
+mod direct;
 mod dry_run;
 mod error;
 mod info;
@@ -68,11 +74,13 @@ mod staging;
 mod transfer;
 mod verify;
 mod whole;
+mod wire;
 
 use std::ffi::OsString;
 use std::io::Write;
 
 use clap::{CommandFactory, Parser};
+use ringmesh_base::terminal::printable;
 
 use crate::api::System;
 use crate::cli::Options;
@@ -107,14 +115,9 @@ pub fn run(program: &str, args: Vec<OsString>) -> u8 {
             return if error.use_stderr() { 2 } else { 0 };
         }
     };
-    // The client takes the process's provider, whose default would end a TLS 1.2 connection after
-    // 2^24 records. A program that has chosen a provider keeps it.
-    let provider = ringmesh_transport::tls::names::provider(&[], &[]);
-    #[expect(clippy::let_underscore_must_use, reason = "the program has chosen a provider")]
-    let _ = std::sync::Arc::unwrap_or_clone(provider).install_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime.map_err(Error::failed).and_then(|runtime| {
-        runtime.block_on(async {
+        tokio::task::LocalSet::new().block_on(&runtime, async {
             let origin = connect::connect("origin", &options.origin()).await?;
             let destination = connect::connect("destination", &options.destination()).await?;
             if destination.is_legacy() {
@@ -131,7 +134,7 @@ pub fn run(program: &str, args: Vec<OsString>) -> u8 {
 fn exit_code(name: &str, result: Result<()>) -> u8 {
     let Err(error) = result else { return 0 };
     #[expect(clippy::let_underscore_must_use, reason = "the exit code tells of the failure")]
-    let _ = writeln!(std::io::stderr(), "{name}: {error}");
+    let _ = writeln!(std::io::stderr(), "{name}: {}", printable(&error.to_string()));
     match error.kind {
         Kind::OriginChanged => 3,
         Kind::NeedsConsent => 4,

@@ -30,9 +30,8 @@ use crate::info::{Config, StreamInfo, StreamState};
 use crate::message::Message;
 use crate::phases::persist;
 use crate::plan::Move;
-use crate::scan::Scan;
+use crate::scan::{Reader, Scan};
 use crate::staging::{self, MARK, VERIFIED, feed_name};
-use crate::transfer::Snapshot;
 use crate::{Migration, replay, sources, verify, whole};
 
 /// The bytes of one feed, which are held in memory.
@@ -92,7 +91,8 @@ pub(crate) async fn start(migration: &Migration, step: &Move) -> Result<()> {
             consumers.push(Consumer { config, state });
         }
     }
-    let last_seq = whole::transfer(migration, step, &config(step), &mut consumers, &[]).await?;
+    let last_seq =
+        whole::transfer(migration, step, &config(step), &mut consumers, &[], None).await?;
     set_watermark(migration, step, last_seq).await
 }
 
@@ -113,14 +113,7 @@ async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Resul
         config.set("max_bytes", bytes + 1024);
     }
     config.set_metadata(MARK, step.name());
-    let seq = |message: Option<&Message>| message.map_or(0, |message| message.seq);
-    let (first_seq, last_seq) = (seq(messages.first()), seq(messages.last()));
-    let mut restore = staging::replace(destination, &config).await?;
-    restore.begin(&StreamState { first_seq, last_seq, ..StreamState::default() }, &[]).await?;
-    for message in messages {
-        restore.push(message).await?;
-    }
-    restore.finish().await?;
+    staging::restore(destination, &config, messages).await?;
     let consumer = Config::of(&json!({
         "name": "feed",
         "durable_name": "feed",
@@ -132,6 +125,7 @@ async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Resul
     }));
     destination.stream(&name).await?;
     destination.put_consumer(&name, &consumer).await?;
+    let last_seq = messages.last().map_or(0, |last| last.seq);
     await_sequence(destination, step, last_seq, RESPONSE_TIMEOUT / 2).await
 }
 
@@ -156,10 +150,17 @@ async fn await_sequence(
     Ok(())
 }
 
-/// Reads the messages from `first` to `last`, or their first [`FEED_BYTES`]. Returns them with the
-/// last sequence that they cover.
-async fn read(origin: &System, name: &str, first: u64, last: u64) -> Result<(Vec<Message>, u64)> {
-    let mut scan = Scan::new(origin, &origin.stream(name).await?, first, last);
+/// Starts to read the messages from `first` to `last`.
+async fn scan<'a>(system: &'a System, name: &str, first: u64, last: u64) -> Result<Scan<'a>> {
+    let info = system.stream(name).await?;
+    let bytes = (last + 1).saturating_sub(first).saturating_mul(info.state.mean_size());
+    let share = system.reserve(bytes.min(info.state.bytes)).await;
+    Scan::open(system, &info, first..=last, share).await
+}
+
+/// Reads the rest of a scan that ends at `last`, or its next [`FEED_BYTES`]. Returns the messages
+/// with the last sequence that they cover.
+async fn read(scan: &mut Scan<'_>, last: u64) -> Result<(Vec<Message>, u64)> {
     let (mut messages, mut bytes) = (Vec::new(), 0);
     while let Some(message) = scan.next().await? {
         let seq = message.seq;
@@ -176,7 +177,7 @@ async fn read(origin: &System, name: &str, first: u64, last: u64) -> Result<(Vec
 /// later, when the cutover compares all sequences.
 async fn read_back(destination: &System, name: &str, messages: &[Message]) -> Result<()> {
     let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return Ok(()) };
-    let mut scan = Scan::new(destination, &destination.stream(name).await?, first.seq, last.seq);
+    let mut scan = scan(destination, name, first.seq, last.seq).await?;
     while let Some(found) = scan.next().await? {
         let index = messages.binary_search_by_key(&found.seq, |message| message.seq);
         if index.is_ok_and(|index| messages[index].digest() != found.digest()) {
@@ -209,9 +210,12 @@ pub(crate) async fn catch_up(
         let seq = state.start().min(copy.state.last_seq + 1);
         destination.apply(&format!("STREAM.PURGE.{name}"), &json!({"seq": seq})).await?;
     }
-    let mut count = 0;
+    if verified == state.last_seq {
+        return Ok(0);
+    }
+    let (mut scan, mut count) = (scan(origin, name, verified + 1, state.last_seq).await?, 0);
     while verified < state.last_seq {
-        let (mut messages, end) = read(origin, name, verified + 1, state.last_seq).await?;
+        let (mut messages, end) = read(&mut scan, state.last_seq).await?;
         let real = messages.len();
         // If the origin has deleted the last messages of the range, the copy would never reach
         // `end`, because a mirror's last sequence advances only with a message. So add a
@@ -221,7 +225,7 @@ pub(crate) async fn catch_up(
             messages.push(Message {
                 seq: end,
                 time,
-                subject: feed_name(name),
+                subject: feed_name(name).into(),
                 ..Message::default()
             });
         }
@@ -287,7 +291,8 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
         reconcile(migration, step).await?;
         check_positions(destination, step).await
     };
-    let ((), mut consumers) = try_join(messages, consumers::read(migration, step)).await?;
+    let ((), (mut consumers, _)) =
+        try_join(messages, consumers::read(migration, step, false)).await?;
     // Wait for all replicas first, because a consumer's leader counts the messages of its own
     // replica.
     let last_seq = staging::await_replicas(destination, name).await?.state.last_seq;
@@ -340,8 +345,9 @@ async fn check_positions(destination: &System, step: &Move) -> Result<()> {
         }
     }
     if !wanted.keys().all(|key| found.contains_key(key)) {
-        let mut snapshot = Snapshot::open(destination, name, false).await?;
-        while let Some(message) = snapshot.next().await? {
+        let mut reader =
+            Reader::without_payloads(destination, &destination.stream(name).await?).await?;
+        while let Some(message) = reader.next().await? {
             found.extend(sources::read(&message));
         }
     }

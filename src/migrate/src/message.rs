@@ -1,15 +1,19 @@
 //! A stored message, its headers and its digest.
 
 use highway::{HighwayHash, HighwayHasher, Key};
+use ringmesh_base::subject;
 
 pub(crate) const SOURCE: &str = "Nats-Stream-Source";
+/// The subjects of advisories. A server publishes one for almost every request of this tool.
+pub(crate) const EVENTS: &[u8] = b"$JS.EVENT.>";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Message {
     pub(crate) seq: u64,
     /// Nanoseconds since the Unix epoch.
     pub(crate) time: u64,
-    pub(crate) subject: String,
+    /// Servers store subjects that are not UTF-8, too.
+    pub(crate) subject: Vec<u8>,
     /// The header block as it is stored; empty if there is none.
     pub(crate) headers: Vec<u8>,
     pub(crate) payload: Vec<u8>,
@@ -26,12 +30,15 @@ impl Message {
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.lines().find_map(|line| value(line, name))
+        header(&self.headers, name)
     }
 
-    /// Whether a server has created the message: a delete marker, or the result of a schedule.
+    /// Whether a server has created the message: an advisory, a delete marker, or the result of a
+    /// schedule.
     pub(crate) fn is_generated(&self) -> bool {
-        self.header("Nats-Marker-Reason").is_some() || self.header("Nats-Scheduler").is_some()
+        subject::matches(EVENTS, &self.subject)
+            || self.header("Nats-Marker-Reason").is_some()
+            || self.header("Nats-Scheduler").is_some()
     }
 
     /// Removes the last field of `Nats-Stream-Source`, a hash of the source's creation time.
@@ -54,13 +61,13 @@ impl Message {
     ///
     /// It omits what a copy may lack: the identity of a source, and the conditions and batch
     /// numbers of the original publish, which a mirror drops. It also ignores the order of header
-    /// names and the spaces around values, which a [scan](crate::scan) does not preserve.
+    /// names and the spaces around values, which a mirror need not preserve.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = HighwayHasher::new(Key([1, 2, 3, 4]));
         for number in [self.seq, self.time, self.subject.len() as u64, self.payload.len() as u64] {
             hasher.append(&number.to_le_bytes());
         }
-        hasher.append(self.subject.as_bytes());
+        hasher.append(&self.subject);
         hasher.append(&self.payload);
         let mut fields = Vec::new();
         for line in self.lines().skip(1) {
@@ -82,6 +89,11 @@ impl Message {
         }
         hasher.finalize64()
     }
+}
+
+/// The first value of the header `name` in a header block.
+pub(crate) fn header<'a>(block: &'a [u8], name: &str) -> Option<&'a str> {
+    block.split(|byte| *byte == b'\n').find_map(|line| value(line, name))
 }
 
 fn value<'a>(line: &'a [u8], name: &str) -> Option<&'a str> {

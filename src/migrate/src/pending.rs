@@ -9,10 +9,8 @@
 //! for 11 to 14 produce advisories for 11 and 13. The result is exact, because it must have as many
 //! entries as the server counts. The former deadlines are lost, unless the caller knows them.
 
-use futures_util::{FutureExt, StreamExt};
 use roaring::RoaringTreemap;
 use serde::Deserialize;
-use tokio::task::unconstrained;
 
 use crate::api::{RESPONSE_TIMEOUT, System};
 use crate::error::{Error, Kind, Result};
@@ -40,8 +38,7 @@ pub(crate) async fn find(
 ) -> Result<RoaringTreemap> {
     let (name, number) = (&info.name, info.delivered.consumer_seq);
     let events = advisory_subject(stream, name);
-    let mut advisories =
-        system.client.subscribe(events.clone()).await.map_err(Error::unavailable)?;
+    let mut advisories = system.client.subscribe(&events)?;
     // After the names, an ack subject has the delivery count, the stream sequence, the consumer
     // sequence, a timestamp and the number of messages left. We know only the stream sequence of
     // each message, and fill the other tokens with stand-ins.
@@ -59,14 +56,12 @@ pub(crate) async fn find(
         let batch: Vec<u64> = candidates.by_ref().take(BATCH).collect();
         let Some((last, others)) = batch.split_last() else { break };
         for seq in others {
-            let sent = system.client.publish(subject(seq), body(seq).into()).await;
-            sent.map_err(Error::unavailable)?;
+            system.client.publish(&subject(seq), None, &body(seq))?;
         }
         // The server sends the advisories of the batch before this response, so the loop below can
-        // collect them without waiting. `unconstrained` keeps tokio's task budget from ending that
-        // loop early.
-        system.request(&subject(last), body(last), RESPONSE_TIMEOUT / 6).await?;
-        while let Some(Some(message)) = unconstrained(advisories.next()).now_or_never() {
+        // collect them without waiting.
+        system.request(&subject(last), &body(last), RESPONSE_TIMEOUT / 6).await?;
+        while let Some(message) = advisories.try_next() {
             let advisory = serde_json::from_slice::<Advisory>(&message.payload);
             found.insert(advisory.map_err(Error::failed)?.stream_seq);
         }

@@ -274,8 +274,8 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
     let name = step.name();
     if step.method == Method::Done {
         // The run that opened the copy may have been killed before its last check.
-        let read = async || consumers::read(migration, step).await;
-        let mut consumers = persist(migration, name, read).await?;
+        let read = async || consumers::read(migration, step, false).await;
+        let (mut consumers, _) = persist(migration, name, read).await?;
         consumers.iter_mut().for_each(|consumer| consumer.start_at(step.origin.info.state.start()));
         let last_seq = migration.destination.stream(name).await?.state.last_seq;
         return Ok((step, Copied { last_seq, consumers }));

@@ -6,11 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::Topology;
+use ringmesh_base::subject::Subject;
+use tokio::time::{Instant, sleep};
+
+use crate::api::{POLL_INTERVAL, RESPONSE_TIMEOUT, Topology};
 use crate::error::{Error, Result};
 use crate::info::{Config, ConsumerInfo, StreamInfo};
 use crate::sources::Positions;
-use crate::{Migration, consumers, live, replay, report, staging, verify};
+use crate::{Migration, consumers, live, quiet, replay, report, staging, verify};
 
 /// A stream of the origin with its consumers.
 #[derive(Clone)]
@@ -56,11 +59,32 @@ impl Migration {
         let is_selected =
             |name: &str| self.options.selects(name) && !name.starts_with(staging::FEED_PREFIX);
         let infos = futures_util::stream::iter(self.origin.streams(is_selected).await?);
-        let streams = infos.map(|info| async {
+        let streams = infos.map(|info| self.survey_stream(info));
+        let streams: Vec<_> = streams.buffered(8).try_collect().await?;
+        quiet::check_can_rest(self, &streams)?;
+        Ok(streams)
+    }
+
+    /// Adds the consumers to a stream's info. While a group of a cluster has no leader, a follower
+    /// answers with a state that may be out of date, so this waits for the leaders.
+    async fn survey_stream(&self, mut info: StreamInfo) -> Result<Stream> {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        loop {
             let consumers = self.origin.consumers(info.name()).await?;
-            Ok(Stream { info, consumers })
-        });
-        streams.buffered(8).try_collect().await
+            let is_replicated = info.config.number("num_replicas") > 1 && info.cluster.is_some();
+            let leaderless =
+                consumers.iter().find(|consumer| is_replicated && consumer.lacks_leader());
+            let what = match leaderless {
+                _ if info.lacks_leader() => info.name().to_owned(),
+                Some(consumer) => format!("the consumer {} of {}", consumer.name, info.name()),
+                None => return Ok(Stream { info, consumers }),
+            };
+            if Instant::now() >= deadline {
+                return Err(Error::unavailable(format!("origin: {what} has no leader")));
+            }
+            sleep(5 * POLL_INTERVAL).await;
+            info = self.origin.stream(info.name()).await?;
+        }
     }
 
     /// Lowers the replica count of a stream or a consumer to what the destination may have.
@@ -106,6 +130,9 @@ impl Migration {
                 self.report.loss(name, text);
             }
         }
+        if config.records_events() {
+            self.report.note(name, "its copy lacks the advisories about the cutover itself");
+        }
         if self.destination.is_nats_server() {
             for consumer in &stream.consumers {
                 let keys = consumer.config.get("metadata").as_object().into_iter().flatten();
@@ -129,6 +156,23 @@ impl Migration {
         links.map(|link| link.name().to_owned()).collect()
     }
 
+    /// Fails if a name cannot be part of a request to Ringmesh, such as a name with a control
+    /// character. A stand-in would not show that, because it has a name of its own.
+    fn check_names(&self, streams: &[Stream]) -> Result<()> {
+        for Stream { info, consumers } in
+            streams.iter().filter(|_| !self.destination.is_nats_server())
+        {
+            for name in consumers.iter().map(|consumer| &*consumer.name).chain([info.name()]) {
+                if let Err(error) = Subject::parse(name.as_bytes()) {
+                    let text =
+                        format!("the name {name} {error}: delete that, or --exclude the stream");
+                    self.report.obstacle(info.name(), text);
+                }
+            }
+        }
+        self.report.check_obstacles()
+    }
+
     /// Makes the plan and prints it.
     pub(crate) async fn plan(&self, mut streams: Vec<Stream>) -> Result<Vec<Move>> {
         let names: BTreeSet<_> =
@@ -136,6 +180,7 @@ impl Migration {
         if let Some(name) = self.options.streams.iter().find(|name| !names.contains(*name)) {
             return Err(Error::failed(format!("the origin has no stream {name}")));
         }
+        self.check_names(&streams)?;
         let existing = self.destination.streams(|name| names.contains(name)).await?;
         let levels = levels(&streams);
         let upstreams = self.find_upstreams(&streams).await;

@@ -3,14 +3,16 @@
 //! Whatever a client changes during the cutover would be missing at the destination. So the tool
 //! takes *surveys*, which list the state of all streams and consumers. It compares two surveys a
 //! second apart before the cutover, and compares again after copying. Changes that servers make by
-//! themselves, such as expiry, do not count.
+//! themselves, such as expiry, do not count. Nor do advisories, which the surveys themselves cause.
 
 use std::time::Duration;
 
+use ringmesh_base::subject;
 use tokio::time::sleep;
 
 use crate::Migration;
 use crate::error::{Error, Kind, Result};
+use crate::message::EVENTS;
 use crate::plan::Stream;
 use crate::sources;
 
@@ -68,7 +70,9 @@ pub(crate) async fn compare(
 fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     let count_differs = old.info.state.messages != new.info.state.messages;
     // Expiry also ends pending deliveries, and moves the floor of acknowledgements.
-    let has_expired = count_differs && new.info.config.expires_messages();
+    // So does an advisory that displaces an older message.
+    let has_expired =
+        (count_differs && new.info.config.expires_messages()) || new.info.config.records_events();
     // A *copier* is the consumer through which a mirror or source reads this stream. While the
     // copying stream is full, its copier keeps changing, because each attempt to resume resets the
     // copier. Ignore the copiers if all copying streams are migrated too: the positions of those
@@ -104,8 +108,8 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
         && consumers(old) == consumers(new)
 }
 
-/// Whether clients have published to the stream. Delete markers and scheduled messages do not
-/// count, because the destination generates them too.
+/// Whether clients have published to the stream. Advisories, delete markers and scheduled
+/// messages do not count, because the destination generates them too.
 async fn has_publishes(migration: &Migration, old: &Stream, new: &Stream) -> Result<bool> {
     let (from, to) = (old.info.state.last_seq, new.info.state.last_seq);
     // Unless the server adds messages itself, any change of the last sequence is a client's doing.
@@ -113,11 +117,51 @@ async fn has_publishes(migration: &Migration, old: &Stream, new: &Stream) -> Res
     if to < from || !new.info.config.generates_messages() {
         return Ok(from != to);
     }
-    for seq in from + 1..=to {
-        let message = migration.origin.message(new.info.name(), seq).await?;
-        if message.is_some_and(|message| !message.is_generated()) {
+    // A transform may have changed the subjects of advisories.
+    if new.info.config.subjects().all(|filter| subject::covers(EVENTS, filter.as_bytes()))
+        && new.info.config.records_events()
+    {
+        return Ok(false);
+    }
+    let mut seq = from + 1;
+    while seq <= to
+        && let Some(message) = migration.origin.next_message(new.info.name(), seq).await?
+    {
+        if message.seq <= to && !message.is_generated() {
             return Ok(true);
         }
+        seq = message.seq + 1;
     }
     Ok(false)
+}
+
+/// Fails if our own requests would keep changing a stream in a way that no copy can follow.
+pub(crate) fn check_can_rest(migration: &Migration, streams: &[Stream]) -> Result<()> {
+    let (origin, report) = (&migration.origin, &migration.report);
+    let own = [origin.client.new_inbox(), origin.client.reply_subject(1)];
+    for Stream { info, .. } in streams {
+        let (name, remedy) = (info.name(), "--exclude it, and create it anew at the destination");
+        let request = origin.subject(&format!("STREAM.INFO.{name}"));
+        let stores = |own: &String| {
+            info.config.subjects().any(|filter| subject::matches(filter.as_bytes(), own.as_bytes()))
+        };
+        if own.iter().chain([&request]).any(stores) {
+            report.obstacle(
+                name,
+                format!("it stores the requests of this tool, or their responses: {remedy}"),
+            );
+        }
+        // Each side appends advisories of its own to the upstream, under the same sequences. The
+        // position in the origin's upstream would be wrong for the upstream's copy.
+        for link in info.config.upstreams().filter(|link| !link.has("external")) {
+            let upstream = streams.iter().find(|upstream| upstream.info.name() == link.name());
+            if upstream.is_some_and(|upstream| upstream.info.config.records_events()) {
+                let upstream = link.name();
+                let text =
+                    format!("it copies {upstream}, to which this tool's requests add advisories");
+                report.obstacle(name, format!("{text}: {remedy}"));
+            }
+        }
+    }
+    report.check_obstacles()
 }

@@ -8,14 +8,14 @@
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::api::{PIPELINE, POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::consumers::Consumer;
+use crate::direct::AckSubject;
 use crate::error::{Error, Kind, Result};
 use crate::info::Config;
 use crate::pending::nak;
-use crate::scan::AckSubject;
 
 /// Deliveries that are received before any of them is acknowledged.
 const BATCH: u64 = 5000;
@@ -112,9 +112,9 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
         // Only the last acknowledgement of a batch waits for the server's confirmation.
         let Some((_, last)) = done.pop() else { continue };
         for (_, reply) in done {
-            system.client.publish(reply, "+ACK".into()).await.map_err(Error::unavailable)?;
+            system.client.publish(&reply, None, b"+ACK")?;
         }
-        system.request(&last, b"+ACK".into(), RESPONSE_TIMEOUT).await?;
+        system.request(&last, b"+ACK", RESPONSE_TIMEOUT).await?;
     }
     // Restore the origin's redelivery delays, in two passes. Applying the real configuration
     // shortens `ack_wait` from an hour to, say, 30 s, and nats-server then makes every deadline
@@ -141,7 +141,7 @@ async fn postpone(
     let naks = stream::iter(held).map(|(seq, reply)| async move {
         let Some(delay) = consumer.postponed_for(*seq) else { return Ok(()) };
         system
-            .request(reply, nak(delay.saturating_add(margin)), RESPONSE_TIMEOUT / 6)
+            .request(reply, &nak(delay.saturating_add(margin)), RESPONSE_TIMEOUT / 6)
             .await
             .map(drop)
     });
@@ -176,7 +176,7 @@ async fn receive(
     held: u64,
 ) -> Result<Vec<(u64, String)>> {
     let (name, is_push) = (target.name(), target.has("deliver_subject"));
-    let (inbox, mut messages) = system.inbox().await?;
+    let (inbox, mut messages) = system.inbox()?;
     let mut config = config(target);
     if target.text("ack_policy") != "none" {
         // The server then stops after `count` deliveries, even for a push consumer.
@@ -188,33 +188,37 @@ async fn receive(
     system.put_consumer(stream, &config).await?;
     if !is_push {
         let subject = system.subject(&format!("CONSUMER.MSG.NEXT.{stream}.{name}"));
-        let body = json!({"batch": count, "expires": 60_000_000_000_u64}).to_string();
-        let sent = system.client.publish_with_reply(subject, inbox, body.into());
-        sent.await.map_err(Error::unavailable)?;
+        let mut body = json!({"batch": count, "expires": 60_000_000_000_u64});
+        // A consumer with a priority group refuses a request that does not name it.
+        if let Some(group) = target.get("priority_groups").get(0) {
+            body["group"] = group.clone();
+        }
+        system.client.publish(&subject, Some(&inbox), body.to_string().as_bytes())?;
     }
     let stalled = || Error::diverged(format!("the consumer {name} does not deliver"));
-    let deadline = Instant::now() + RESPONSE_TIMEOUT / 2;
     let mut deliveries = Vec::new();
     while (deliveries.len() as u64) < count {
-        let message = timeout(RESPONSE_TIMEOUT / 12, messages.next()).await.ok().flatten();
-        let message = match message {
-            Some(message) if Instant::now() < deadline => message,
-            _ => return Err(stalled()),
+        // Heartbeats do not end the wait.
+        let delivery = async {
+            loop {
+                let message = messages.next().await?;
+                let Some(reply) = message.reply else { continue };
+                match AckSubject::parse(&reply) {
+                    Some(ack) => return Ok::<_, Error>((ack.stream_seq, reply)),
+                    // The server asks for flow control.
+                    None => system.client.publish(&reply, None, b"")?,
+                }
+            }
         };
-        let Some(reply) = message.reply else { continue };
-        if message.status.is_some() {
-            // The server asks for flow control.
-            system.client.publish(reply, Vec::new().into()).await.map_err(Error::unavailable)?;
-            continue;
-        }
-        let ack = AckSubject::parse(&reply).ok_or_else(stalled)?;
-        deliveries.push((ack.stream_seq, reply.to_string()));
+        deliveries
+            .push(system.client.wait(RESPONSE_TIMEOUT / 12, delivery).await.ok_or_else(stalled)??);
     }
     drop(messages);
     if is_push {
         // Point the consumer at a subject that nobody listens to, or the acknowledgements would
         // release more deliveries. The server accepts that change only once it knows that the old
         // subject has no subscriber, so retry.
+        let deadline = Instant::now() + RESPONSE_TIMEOUT / 2;
         config.set("deliver_subject", system.client.new_inbox());
         while let Err(error) = system.put_consumer(stream, &config).await {
             if !matches!(error.kind, Kind::Api(_)) || Instant::now() >= deadline {

@@ -11,6 +11,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use ringmesh_base::terminal::printable;
 use tokio::time::Instant;
 
 use crate::error::{Error, Kind, Result};
@@ -47,6 +48,7 @@ impl Report {
     }
 
     pub(crate) fn line(&self, text: impl Display) {
+        let text = printable(&text.to_string());
         #[expect(clippy::let_underscore_must_use, reason = "a closed pipe must not stop a copy")]
         let _ = self.bar.suspend(|| writeln!(std::io::stdout(), "{text}"));
     }

@@ -11,21 +11,14 @@
 
 use std::collections::BTreeMap;
 
+use ringmesh_proto::route::node_hash;
 use roaring::RoaringTreemap;
-use sha2::{Digest, Sha256};
 
 use crate::Migration;
 use crate::api::System;
 use crate::error::Result;
 use crate::info::{Config, StreamInfo, nanos};
 use crate::message::{Message, SOURCE};
-
-/// The hash that servers use in the names of sources.
-pub(crate) fn hash(text: &str) -> String {
-    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    let digest = Sha256::digest(text.as_bytes());
-    digest[..8].iter().map(|byte| char::from(DIGITS[usize::from(*byte) % DIGITS.len()])).collect()
-}
 
 /// How `Nats-Stream-Source` identifies a source: its name, and its filters and destinations.
 pub(crate) type Key = (String, String);
@@ -34,7 +27,7 @@ pub(crate) type Key = (String, String);
 /// form feed separates the rules of several transforms.
 fn key(source: &Config) -> Key {
     let name = match source.get("external")["api"].as_str() {
-        Some(api) => format!("{}:{}", source.name(), hash(api)),
+        Some(api) => format!("{}:{}", source.name(), node_hash(api)),
         None => source.name().to_owned(),
     };
     let or_all = |text: &str| if text.is_empty() { ">".to_owned() } else { text.to_owned() };
@@ -220,7 +213,7 @@ impl Trail {
                 end
             });
             let (name, rules) = key;
-            let subject = format!("{}.{seq}", crate::staging::FEED_PREFIX);
+            let subject = format!("{}.{seq}", crate::staging::FEED_PREFIX).into();
             let headers = format!("NATS/1.0\r\n{SOURCE}: {name} {position} {rules}\r\n\r\n").into();
             bookmarks.push(Message { seq, subject, headers, ..Message::default() });
         }

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::api::{POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::error::{Error, Result};
-use crate::info::{Config, StreamInfo};
+use crate::info::{Config, StreamInfo, StreamState};
+use crate::message::Message;
 use crate::transfer::Restore;
 
 /// The metadata key that marks an unfinished copy. Its value is the creation time of the stream at
@@ -25,7 +26,7 @@ pub(crate) fn is_marked(stream: &StreamInfo) -> bool {
 }
 
 pub(crate) fn feed_name(stream: &str) -> String {
-    format!("{FEED_PREFIX}{}", crate::sources::hash(stream))
+    format!("{FEED_PREFIX}{}", ringmesh_proto::route::node_hash(stream))
 }
 
 /// The configuration of an unfinished copy: it allows deletions, and takes no publishes unless it
@@ -96,6 +97,22 @@ pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Res
         }
         sleep(3 * POLL_INTERVAL).await;
     }
+}
+
+/// [Replaces](replace) a temporary stream with one that has these messages.
+pub(crate) async fn restore(
+    destination: &System,
+    config: &Config,
+    messages: &[Message],
+) -> Result<()> {
+    let seq = |message: Option<&Message>| message.map_or(0, |message| message.seq);
+    let (first_seq, last_seq) = (seq(messages.first()), seq(messages.last()));
+    let mut restore = replace(destination, config).await?;
+    restore.begin(&StreamState { first_seq, last_seq, ..StreamState::default() }, &[]).await?;
+    for message in messages {
+        restore.push(message).await?;
+    }
+    restore.finish().await
 }
 
 /// Waits until all replicas of a copy are current.

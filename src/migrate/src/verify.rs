@@ -16,16 +16,15 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::SignedDuration;
 use roaring::RoaringTreemap;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::api::{PIPELINE, POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
-use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState};
+use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState, nanos};
 use crate::message::Message;
 use crate::plan::{Method, Move, Stream};
-use crate::scan::Reader;
+use crate::scan::{self, Reader};
 use crate::transfer::Snapshot;
 use crate::{Migration, pending, staging};
 
@@ -101,8 +100,10 @@ impl Manifest {
         last_seq: u64,
     ) -> Result<()> {
         let (destination, name) = (&migration.destination, step.name());
-        staging::await_replicas(destination, name).await?;
-        let mut snapshot = Snapshot::open(destination, name, false).await?;
+        let share = destination
+            .reserve(staging::await_replicas(destination, name).await?.state.bytes)
+            .await;
+        let mut snapshot = Snapshot::open(destination, name, false, Some(share)).await?;
         let mut entries = self.entries.into_iter().peekable();
         let mut missing = Vec::new();
         while let Some(message) = snapshot.next().await? {
@@ -130,8 +131,8 @@ impl Manifest {
 
 /// Whether a copy of the stream may gain messages before any application uses it.
 ///
-/// Such messages come from schedules or delete markers, or from a link that lags, has failed or is
-/// external, and so may have more to fetch.
+/// Such messages are advisories, or come from schedules or delete markers, or from a link that
+/// lags, has failed or is external, and so may have more to fetch.
 pub(crate) fn may_grow(origin: &StreamInfo) -> bool {
     origin.config.generates_messages()
         || origin.links().any(|link| link.has("lag") || link.has("error") || link.has("external"))
@@ -146,25 +147,14 @@ fn may_displace(step: &Move) -> bool {
 
 /// The sequences that have a message.
 pub(crate) async fn sequences(system: &System, name: &str) -> Result<RoaringTreemap> {
-    /// The most deleted sequences to ask for. A longer list would not fit in a response.
-    const LISTED_MAX: u64 = 1_000_000;
-    let mut state = system.stream(name).await?.state;
-    if (1..=LISTED_MAX).contains(&state.holes()) {
-        let (call, body) = (format!("STREAM.INFO.{name}"), json!({"deleted_details": true}));
-        state = system.call::<StreamInfo>(&call, &body).await?.state;
+    let (info, listed) = scan::list(system, name).await?;
+    if let Some(seqs) = listed {
+        return Ok(seqs);
     }
-    let mut seqs = RoaringTreemap::new();
-    if state.holes() <= LISTED_MAX {
-        seqs.insert_range(state.start()..state.last_seq + 1);
-        seqs -= state.deleted.iter().collect::<RoaringTreemap>();
-    }
-    // The list was too long to ask for, or disagrees with the count: read every message instead.
-    if seqs.len() != state.messages {
-        seqs.clear();
-        let (mut reader, _) = Reader::open(system, name).await?;
-        while let Some(message) = reader.next().await? {
-            seqs.insert(message.seq);
-        }
+    let (mut reader, mut seqs) =
+        (Reader::without_payloads(system, &info).await?, RoaringTreemap::new());
+    while let Some(message) = reader.next().await? {
+        seqs.insert(message.seq);
     }
     Ok(seqs)
 }
@@ -211,10 +201,12 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
     }
     let summary = |state: &StreamState| (state.start(), state.last_seq, state.messages);
     let keeps_all = step.target.has_limits_retention();
-    let has_grown = ours.last_seq > copied.last_seq && may_displace(step);
+    // Either side may have generated messages since.
+    let has_grown = ours.last_seq.max(theirs.last_seq) > copied.last_seq && may_displace(step);
     // Skip a stream with very many deleted sequences if the totals agree. Listing them would
     // prolong the applications' downtime, and they were compared when the copy was read back.
-    let is_too_long = ours.holes() > 100_000 && summary(&ours) == summary(&theirs);
+    let is_too_long = ours.holes() > origin.listed_max(&theirs).min(100_000)
+        && summary(&ours) == summary(&theirs);
     if keeps_all && (has_grown || is_too_long) {
         return Ok(());
     }
@@ -237,7 +229,8 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
             Err(Error::diverged(format!("message {seq} {how}")))
         }
     });
-    checks.buffer_unordered(PIPELINE).try_collect().await
+    let lanes = usize::try_from((1 << 20) / theirs.mean_size().max(1)).unwrap_or(PIPELINE);
+    checks.buffer_unordered(lanes.clamp(1, PIPELINE)).try_collect().await
 }
 
 /// Whether a work queue or an interest stream no longer needs a message. nats-server may keep such
@@ -308,7 +301,10 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         return Ok(());
     }
     // Consumer info only counts the pending messages. A backup of the copy says which they are.
-    let saved = Snapshot::open(destination, stream, true).await?.consumers;
+    let share = destination.reserve(256 << 10).await;
+    let saved = std::mem::take(
+        &mut Snapshot::open(destination, stream, true, Some(share)).await?.consumers,
+    );
     let saved: Vec<_> = saved.into_iter().map(Consumer::into_exact).collect();
     // This is read last, so that a delivery which has expired meanwhile is not missed.
     let present = sequences(destination, stream).await?;
@@ -409,7 +405,8 @@ pub(crate) async fn is_finished(
     // copy (see `crate::sources`). Each such message has taken a sequence.
     let ends = state.last_seq..=state.last_seq + target.sources().count() as u64;
     // The two sides need not remove consumed messages at the same time.
-    let may_shrink = target.expires_messages() || !target.has_limits_retention();
+    let may_shrink =
+        target.expires_messages() || !target.has_limits_retention() || target.records_events();
     if !target.missing_in(&copy.config).is_empty()
         || !(ends.contains(&copy.state.last_seq) || target.generates_messages())
         || !(copy.state.messages == state.messages || may_shrink)
@@ -418,10 +415,20 @@ pub(crate) async fn is_finished(
     }
     // Compare the first and the last message as a sample.
     for seq in [state.first_seq, state.last_seq] {
-        if let Some(message) = migration.origin.next_message(name, seq).await? {
+        // Each side has stored advisories of its own since the copy was made.
+        let is_later = |message: &Message| {
+            target.records_events() && Some(message.time) > nanos(&copy.created)
+        };
+        if let Some(message) = migration.origin.next_message(name, seq).await?
+            && !is_later(&message)
+        {
             let found = migration.destination.message(name, message.seq).await?;
             if !found.map_or_else(
-                || may_expire(&message, target) || !target.has_limits_retention(),
+                || {
+                    may_expire(&message, target)
+                        || !target.has_limits_retention()
+                        || target.records_events()
+                },
                 |found| found.digest() == message.digest(),
             ) {
                 return Ok(false);
@@ -448,6 +455,8 @@ pub(crate) async fn is_finished(
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

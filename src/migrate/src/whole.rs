@@ -18,7 +18,7 @@ use crate::info::Config;
 use crate::message::Message;
 use crate::plan::Move;
 use crate::scale_up::ScaleUp;
-use crate::scan::Reader;
+use crate::scan::{Kept, Reader};
 use crate::sources::Trail;
 use crate::verify::{self, Copied, Manifest};
 use crate::{Migration, staging};
@@ -26,8 +26,8 @@ use crate::{Migration, staging};
 /// Makes and verifies an unfinished copy.
 pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     let (info, name) = (&step.origin.info, step.name());
-    let mut consumers = consumers::read(migration, step).await?;
-    let bookmarks = inspect(migration, step, &mut consumers).await?;
+    let (mut consumers, mut kept) = consumers::read(migration, step, true).await?;
+    let bookmarks = inspect(migration, step, &mut consumers, &mut kept).await?;
     let mut config = config(migration, step, bookmarks.len());
     // Restore a replicated interest stream with limits retention at first. The replicas of a
     // nats-server cluster learn of restored consumers one by one, and until all have, the stream
@@ -38,7 +38,7 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     if defers_interest {
         config.set("retention", "limits");
     }
-    let last_seq = transfer(migration, step, &config, &mut consumers, &bookmarks).await?;
+    let last_seq = transfer(migration, step, &config, &mut consumers, &bookmarks, kept).await?;
     let copied = Copied { last_seq, consumers };
     verify::state(migration, step, &copied).await?;
     if defers_interest {
@@ -85,12 +85,17 @@ pub(crate) fn config(migration: &Migration, step: &Move, bookmarks: usize) -> Co
 }
 
 /// Returns the bookmarks that the copy needs, and completes the consumer states in `all`. It reads
-/// the whole stream if either requires that.
+/// the whole stream if either requires that, and leaves it in `kept` if it fits.
 ///
 /// A work queue or an interest stream keeps a message on which a consumer has given up at
 /// `max_deliver`. If the consumer's state does not list such messages, the copy would take them for
 /// acknowledged and drop them. So this adds them to the state's `redelivered`.
-async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Result<Vec<Message>> {
+async fn inspect(
+    migration: &Migration,
+    step: &Move,
+    all: &mut [Consumer],
+    kept: &mut Option<Kept>,
+) -> Result<Vec<Message>> {
     let info = &step.origin.info;
     let may_keep = |consumer: &&mut Consumer| {
         let origin = step.origin.consumers.iter().find(|info| info.name == consumer.config.name());
@@ -102,9 +107,8 @@ async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Re
         return Ok(Vec::new());
     }
     let mut trail = Trail::default();
-    let (mut reader, _) = Reader::open(&migration.origin, step.name()).await?;
-    while let Some(message) = reader.next().await? {
-        trail.add(&message);
+    let mut visit = |message: &Message| {
+        trail.add(message);
         for Consumer { config, state } in keepers.iter_mut().map(|keeper| &mut **keeper) {
             // The message was delivered and is not pending, and yet the stream still has it. We
             // take that to mean that the consumer has given up on it.
@@ -115,17 +119,33 @@ async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Re
                 state.redelivered.insert(message.seq, config.number("max_deliver"));
             }
         }
+    };
+    let origin = &migration.origin;
+    if kept.is_none() && Kept::has_room_for(&info.state) {
+        let (reader, state) =
+            Reader::open(origin, step.name(), origin.reserve(info.state.bytes).await).await?;
+        *kept = Some(Kept::read(reader, state).await?);
+    }
+    if let Some(kept) = kept {
+        kept.messages.iter().for_each(visit);
+    } else {
+        let mut reader = Reader::without_payloads(origin, info).await?;
+        while let Some(message) = reader.next().await? {
+            visit(&message);
+        }
     }
     Ok(trail.bookmarks(info, &step.positions))
 }
 
-/// Restores a snapshot of the origin under `config`, and reads it back. Returns the last sequence.
+/// Restores the `kept` messages, or else those of the origin, under `config`, and reads them back.
+/// Returns the last sequence.
 pub(crate) async fn transfer(
     migration: &Migration,
     step: &Move,
     config: &Config,
     consumers: &mut [Consumer],
     bookmarks: &[Message],
+    kept: Option<Kept>,
 ) -> Result<u64> {
     let (destination, name) = (&migration.destination, step.name());
     // Twice the size, because the origin is read, and then the copy.
@@ -133,9 +153,19 @@ pub(crate) async fn transfer(
     let scale_up = ScaleUp::new(destination, step, config);
     let initial = scale_up.as_ref().map_or_else(|| config.clone(), ScaleUp::initial_config);
     // Start the restore first, and only then open the origin's snapshot. Starting a restore can
-    // take so long that the origin would give up on a snapshot that nobody reads.
-    let mut restore = staging::replace(destination, &initial).await?;
-    let (mut reader, mut state) = Reader::open(&migration.origin, name).await?;
+    // take long, and the snapshot would pile up in memory.
+    let (origin, bytes) = (&migration.origin, step.origin.info.state.bytes);
+    let (mut restore, (mut reader, mut state)) = if let Some(Kept { state, messages }) = kept {
+        (
+            staging::replace(destination, &initial).await?,
+            (Reader::Kept(messages.into_iter()), state),
+        )
+    } else {
+        let share = origin.reserve(bytes).await;
+        let mut restore = staging::replace(destination, &initial).await?;
+        let opened = restore.keep_alive(Reader::open(origin, name, share)).await?;
+        (restore, opened)
+    };
     if let (Some(first), Some(last)) = (bookmarks.first(), bookmarks.last()) {
         state.first_seq = state.start().min(first.seq);
         state.last_seq = state.last_seq.max(last.seq);
@@ -164,6 +194,8 @@ pub(crate) async fn transfer(
         migration.report.advance(message.size());
         restore.push(&message).await?;
     }
+    // This returns its share of the budget to the other streams.
+    drop(reader);
     for bookmark in waiting {
         restore.push(&Message { time, ..bookmark.clone() }).await?;
     }

@@ -5,6 +5,7 @@
 //! payload length) and then those three byte strings. JetStream and `ringmesh migrate` each have
 //! their own types for the JSON payloads.
 
+pub mod block;
 pub mod legacy;
 
 use crate::varint::{self, VarintError};

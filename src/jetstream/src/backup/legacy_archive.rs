@@ -13,6 +13,7 @@
 //!
 //! `BLOCK` is unrelated to message blocks: it is the 512 bytes of a tar header.
 
+use ringmesh_base::backup::block::Record;
 use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
 use ringmesh_base::memory::StateMemory;
 use serde::Deserialize;
@@ -73,13 +74,6 @@ const FILE_MAX: u64 = 2 << 20;
 const STATE_EXPANSION: usize = 32;
 /// The size of an empty message record.
 const RECORD_MIN: usize = 30;
-/// A flag in a record's length field.
-const HAS_HEADERS: u32 = 1 << 31;
-/// A flag in a record's sequence field: the record's own message was erased.
-const ERASED: u64 = 1 << 63;
-/// A flag in a record's sequence field: the record is a tombstone for the earlier message with this
-/// sequence.
-const REMOVED: u64 = 1 << 62;
 
 impl LegacyArchive {
     pub(crate) fn new(memory: StateMemory) -> Self {
@@ -203,9 +197,7 @@ impl LegacyArchive {
         message_max: usize,
     ) -> Result<(Option<Entry>, usize), String> {
         let bad = || "a message cannot be read".to_owned();
-        let Some((word, _)) = bytes.split_first_chunk() else { return Ok((None, 0)) };
-        let word = u32::from_le_bytes(*word);
-        let len = (word & !HAS_HEADERS) as usize;
+        let Some(len) = Record::stated_len(bytes) else { return Ok((None, 0)) };
         if len > RECORD_MIN + NAME_MAX + message_max {
             return Err(MESSAGE_TOO_LONG.into());
         }
@@ -218,77 +210,18 @@ impl LegacyArchive {
         if record.is_tombstone() {
             return Ok((Some(Entry::Removed(record.seq())), len));
         }
-        Ok((record.is_message().then(|| Entry::Message(record.to_message())), len))
+        Ok((record.is_message().then(|| Entry::Message(StoredMessage::from(&record))), len))
     }
 }
 
-/// A record of a message block: a message, an erased message or a tombstone.
-///
-/// The layout, in little-endian with sizes in bytes: length and `HAS_HEADERS` (4), sequence and
-/// flags (8), time (8), subject length (2), subject, header length (4, only with `HAS_HEADERS`),
-/// headers and payload, checksum (8).
-pub(crate) struct Record<'a> {
-    /// Its encoded length.
-    pub(crate) len: usize,
-    /// The sequence and the flags.
-    word: u64,
-    pub(crate) time: u64,
-    pub(crate) subject: &'a [u8],
-    header_len: u32,
-    /// Headers and payload.
-    pub(crate) body: &'a [u8],
-    pub(crate) checksum: [u8; 8],
-}
-
-impl<'a> Record<'a> {
-    /// The length that the record at the start of `bytes` claims to have.
-    pub(crate) fn stated_len(bytes: &[u8]) -> Option<usize> {
-        Some((u32::from_le_bytes(*bytes.first_chunk()?) & !HAS_HEADERS) as usize)
-    }
-
-    /// The record at the start of `bytes`, unless it is incomplete or its lengths disagree.
-    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let first = u32::from_le_bytes(*bytes.first_chunk()?);
-        let len = Self::stated_len(bytes)?;
-        let (word, rest) = bytes.get(4..len)?.split_first_chunk()?;
-        let (time, rest) = rest.split_first_chunk()?;
-        let (subject_len, rest) = rest.split_first_chunk()?;
-        let (subject, rest) = rest.split_at_checked(u16::from_le_bytes(*subject_len).into())?;
-        let (mut body, checksum) = rest.split_last_chunk()?;
-        let (word, time, mut header_len) =
-            (u64::from_le_bytes(*word), u64::from_le_bytes(*time), 0);
-        if first & HAS_HEADERS != 0 {
-            let (len, rest) = body.split_first_chunk()?;
-            (header_len, body) = (u32::from_le_bytes(*len), rest);
-        }
-        let record = Self { len, word, time, subject, header_len, body, checksum: *checksum };
-        (!record.is_message() || header_len as usize <= body.len()).then_some(record)
-    }
-
-    pub(crate) const fn seq(&self) -> u64 {
-        self.word & !(REMOVED | ERASED)
-    }
-
-    pub(crate) const fn is_tombstone(&self) -> bool {
-        self.word & REMOVED != 0
-    }
-
-    pub(crate) const fn is_message(&self) -> bool {
-        self.word & (REMOVED | ERASED) == 0 && self.word != 0
-    }
-
-    /// The header block of a [message](Self::is_message).
-    pub(crate) fn headers(&self) -> &'a [u8] {
-        &self.body[..self.header_len as usize]
-    }
-
-    pub(crate) fn to_message(&self) -> StoredMessage {
-        StoredMessage {
-            seq: self.seq(),
-            time: self.time,
-            subject: self.subject.to_vec(),
-            header_len: self.header_len,
-            body: [self.body, b"\r\n"].concat(),
+impl From<&Record<'_>> for StoredMessage {
+    fn from(record: &Record<'_>) -> Self {
+        Self {
+            seq: record.seq(),
+            time: record.time,
+            subject: record.subject.to_vec(),
+            header_len: record.header_len,
+            body: [record.body, b"\r\n"].concat(),
         }
     }
 }

@@ -21,17 +21,17 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use highway::{HighwayHash, HighwayHasher};
+use highway::HighwayHasher;
+use ringmesh_base::backup::block::{Record, hasher};
 use ringmesh_base::varint;
 use ringmesh_transport::s2::{Decoder, Progress};
 use roaring::RoaringTreemap;
 
 use super::cipher::{DataKey, Keyring, META_KEY};
-use super::index::{Index, hasher};
+use super::index::Index;
 use super::layout::list;
 use super::{Error, Result};
 use crate::backup::archive::StoredMessage;
-use crate::backup::legacy_archive::Record;
 use crate::stream::headers::PublishHeaders;
 
 /// The blocks of a replica. Only one block is in memory at a time.
@@ -226,7 +226,7 @@ impl Blocks {
                 } else if record.is_message() && is_live && found.try_push(seq).is_ok() {
                     // `try_push` has rejected any sequence that is not above all earlier ones, so
                     // no message is emitted twice.
-                    let message = record.to_message();
+                    let message = StoredMessage::from(&record);
                     let rollup = if is_current { None } else { rollup(&message) };
                     [Event::Message(message)].into_iter().chain(rollup).try_for_each(&mut *emit)?;
                 }
@@ -328,7 +328,7 @@ impl Blocks {
         let mut rest = &block[..];
         let mut damaged_bytes = 0;
         while !rest.is_empty() {
-            if let Some(record) = verified(rest, &hasher) {
+            if let Some(record) = Record::parse_verified(rest, &hasher) {
                 rest = &rest[record.len..];
                 visit(record)?;
                 continue;
@@ -390,19 +390,8 @@ fn may_have_record(bytes: &[u8], hasher: &HighwayHasher) -> bool {
     let mut hashed = 0;
     (1..bytes.len()).map(|at| &bytes[at..]).any(|rest| {
         hashed += Record::parse(rest).map_or(0, |record| record.len);
-        hashed > SEARCH_BYTES_MAX || verified(rest, hasher).is_some()
+        hashed > SEARCH_BYTES_MAX || Record::parse_verified(rest, hasher).is_some()
     })
-}
-
-/// The record at the start of `bytes`, if it is complete and has the right checksum.
-fn verified<'a>(bytes: &'a [u8], hasher: &HighwayHasher) -> Option<Record<'a>> {
-    let record = Record::parse(bytes)?;
-    let mut hasher = hasher.clone();
-    // The sequence and the timestamp.
-    hasher.append(&bytes[4..20]);
-    hasher.append(record.subject);
-    hasher.append(record.body);
-    (hasher.finalize64().to_le_bytes() == record.checksum).then_some(record)
 }
 
 /// The roll-up that a message causes, if any. The replay must apply it, because version 2.10 writes

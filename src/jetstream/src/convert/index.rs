@@ -11,10 +11,10 @@ use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read, Seek};
 use std::path::Path;
 
-use highway::{HighwayHash, HighwayHasher, Key};
+use highway::HighwayHash;
+use ringmesh_base::backup::block::hasher;
 use ringmesh_base::varint;
 use roaring::RoaringTreemap;
-use sha2::{Digest, Sha256};
 
 use super::cipher::DataKey;
 use super::layout::modified;
@@ -41,13 +41,6 @@ const VERSION_MAX: u8 = 4;
 const SET_HEADER: [u8; 2] = [22, 2];
 /// Each node of that set is a base sequence and a bitmap of this many 64-bit words.
 const SET_NODE_WORDS: u64 = 32;
-
-/// The checksum function of nats-server's files. Its key is the SHA-256 of `name`.
-pub(super) fn hasher(name: &str) -> HighwayHasher {
-    let digest: [u8; 32] = Sha256::digest(name.as_bytes()).into();
-    let (words, _) = digest.as_chunks::<8>();
-    HighwayHasher::new(Key(std::array::from_fn(|at| u64::from_le_bytes(words[at]))))
-}
 
 impl Index {
     /// Reads the index of the stream `name`. As in nats-server, an invalid index counts as absent.

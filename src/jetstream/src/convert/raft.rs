@@ -11,12 +11,12 @@
 use std::path::{Path, PathBuf};
 
 use highway::HighwayHash;
+use ringmesh_base::backup::block::hasher;
 use ringmesh_base::varint;
 use ringmesh_transport::s2;
 
 use super::blocks::Blocks;
 use super::cipher::Keyring;
-use super::index::hasher;
 use super::layout::list;
 use super::{Error, Result};
 

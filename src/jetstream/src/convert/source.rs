@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use highway::HighwayHash;
+use ringmesh_base::backup::block::hasher;
 use ringmesh_base::subject::Subject;
 use ringmesh_base::subject::transform::Transform;
 use ringmesh_proto::mqtt;
@@ -26,7 +27,6 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use super::blocks::{Blocks, Event, Summary};
 use super::cipher::{DataKey, Keyring, META_KEY, plaintext};
 use super::cluster::{Asset, Assignment, Cluster, Standing};
-use super::index::hasher;
 use super::layout::{Layout, META, is_absence, is_absent, list, modified};
 use super::positions::Positions;
 use super::unusable::{is_dead_consumer, is_dead_stream, skip};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ringmesh_base::subject::transform::Transform;
 use ringmesh_base::subject::{self, Filter, Subject};
+use ringmesh_proto::route::node_hash;
 use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::codec::{self, InvalidState};
 use crate::date::Date;
@@ -103,10 +103,10 @@ impl Source {
     pub(crate) fn key(&self) -> String {
         let mut name = self.name.clone();
         if let Some(external) = &self.external {
-            name = name + ":" + &hash(&external.api);
+            name = name + ":" + &node_hash(&external.api);
         }
         if let Some(consumer) = &self.consumer {
-            name = name + ":C=" + &hash(&consumer.name);
+            name = name + ":C=" + &node_hash(&consumer.name);
         }
         let or_all = |text: &str| if text.is_empty() { ">".to_owned() } else { text.to_owned() };
         if self.subject_transforms.is_empty() {
@@ -396,14 +396,6 @@ impl StreamConfig {
         Ok(())
     }
 }
-
-/// A deterministic eight-character hash for use in names.
-pub(crate) fn hash(text: &str) -> String {
-    let digest = Sha256::digest(text.as_bytes());
-    digest[..8].iter().map(|byte| char::from(DIGITS[usize::from(*byte) % DIGITS.len()])).collect()
-}
-
-const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// The progress of each source, derived from the stream's own messages where possible.
 #[derive(Debug)]

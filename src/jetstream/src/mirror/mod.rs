@@ -35,10 +35,11 @@ use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::SubscriptionId;
 use ringmesh_base::subject::{self, Subject};
 use ringmesh_proto::headers;
+use ringmesh_proto::route::node_hash;
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::blocking;
 
-use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
+use self::config::{Source, SourceProgress, SourceTracker, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
 use super::bus::{Destination, PublishOutcome, Subscription};
 use super::consumer::SequencePair;
@@ -647,7 +648,7 @@ fn name_consumer(
     if !core.options.domain.is_empty() {
         id = format!("{id} {}", core.options.domain);
     }
-    id = hash(&id);
+    id = node_hash(&id);
     if is_mirror {
         return format!("JS_MIRROR_{id}");
     }
@@ -660,7 +661,7 @@ fn name_consumer(
     if has_namesake {
         id = format!("{id} {}", source.key());
     }
-    let name = format!("JS_SRC_{}", hash(&id));
+    let name = format!("JS_SRC_{}", node_hash(&id));
     log.table().inspect(|table| table.put(&key, name.as_bytes()));
     name
 }

@@ -11,11 +11,11 @@
 //! that the source reads, so it counts as that stream. A message that is newer than all of the
 //! source's copies is copied in any case.
 
+use ringmesh_proto::route::node_hash;
 use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 
 use crate::json::Stamp;
-use crate::mirror::config::hash;
 
 /// What a stream was restored from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub(crate) struct Lineage {
 
 /// The identity of a stream with this creation time.
 pub(crate) fn identity(created: WallTime, lineage: Option<Lineage>) -> String {
-    let hash_of = |created| hash(&Stamp(created).to_string());
+    let hash_of = |created| node_hash(&Stamp(created).to_string());
     let Some(Lineage { ancestor, last_seq }) = lineage else { return hash_of(created) };
     let ancestor = ancestor.map(WallTime::from_unix_nanos).map(hash_of).unwrap_or_default();
     format!("{}.{ancestor}.{last_seq}", hash_of(created))

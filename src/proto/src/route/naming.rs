@@ -20,6 +20,7 @@ pub fn pool_index(account: &[u8], pool_size: u16) -> u16 {
 }
 
 /// The short name of a server in the subjects of the system account and of JetStream.
+/// Mirrors and sources shorten other names in the same way.
 ///
 /// Each of the first eight bytes of the SHA-256 of its name chooses one of 62 letters and digits.
 pub fn node_hash(server_name: &str) -> String {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use ringmesh_base::store_dir::{STORE, home, locate, refuse_misplaced};
+use ringmesh_base::terminal::printable;
 use ringmesh_config::StoreCommand;
 use ringmesh_ring::file::LocalDisk;
 use ringmesh_storage::{Encryption, Verification};
@@ -117,10 +118,4 @@ pub(super) fn advance(bar: &ProgressBar, done: u64, total: u64) {
 /// Prints a line above the progress bar, ignoring errors such as a closed pipe.
 pub(super) fn print(bar: &ProgressBar, line: &str) {
     bar.suspend(|| drop(writeln!(std::io::stdout(), "{}", printable(line))));
-}
-
-/// Replaces control characters. Tenants choose the names of streams, which must not control the
-/// operator's terminal.
-pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
 }

@@ -48,7 +48,7 @@ fn check(directory: &Path) -> Result<(), String> {
         Ok(None) => Ok(()),
         Ok(Some(file)) => Err(format!(
             "{} is a file of nats-server. {}, or use another store_dir",
-            super::commands::printable(&file.to_string_lossy()),
+            ringmesh_base::terminal::printable(&file.to_string_lossy()),
             Feature::Migrate.missing("Importing its store"),
         )),
         Err(error) => Err(format!("{}: {error}", directory.display())),

@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use indicatif::ProgressBar;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::store_dir::{home, refuse_misplaced};
+use ringmesh_base::terminal::printable;
 use ringmesh_config::Options;
 use ringmesh_jetstream::convert::{self, Conversion, Progress};
 use ringmesh_storage::Encryption;
 
 use self::owner::Owner;
-use super::commands::{advance, jetstream_directory, print, printable};
+use super::commands::{advance, jetstream_directory, print};
 
 /// Imports a nats-server store in the server's `store_dir`, unless that was done before.
 pub(super) fn at_startup(
