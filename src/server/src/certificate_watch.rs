@@ -92,6 +92,9 @@ impl CertificateWatch {
         current: &Certificates,
         now: WallTime,
     ) -> Option<Certificates> {
+        if current.staples.awaits_responder() {
+            return None;
+        }
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.changes.is_attempted = false;
         }
@@ -99,7 +102,13 @@ impl CertificateWatch {
         if !self.changes.should_load(found, current.fingerprint?) {
             return None;
         }
-        let renewed = current.renew(options, now);
+        // Waiting for an OCSP responder would hold up health checks and logins, so a later poll
+        // picks up the response.
+        let renewed = current.renew(options, now, Duration::ZERO);
+        if renewed.is_err() && current.staples.awaits_responder() {
+            self.changes.is_attempted = false;
+            return None;
+        }
         if Fingerprint::read(options) != Some(found) {
             // The files changed while they were read, so wait until they stop changing.
             self.changes = Changes::default();

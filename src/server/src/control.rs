@@ -57,7 +57,7 @@ use super::revocation::Revocations;
 use super::shards::{ShardThreads, Shards};
 use super::streams::StoreDir;
 use super::system::{self, QueryMessage, SystemEvents};
-use super::tls::Certificates;
+use super::tls::{Certificates, RELOAD_PATIENCE};
 use crate::logging::Logging;
 use crate::logins::LoginTasks;
 use crate::signals::Signal;
@@ -781,7 +781,7 @@ impl Control {
             let tls = self
                 .derived()
                 .tls
-                .renew(options, crate::read_clocks().wall)
+                .renew(options, crate::read_clocks().wall, RELOAD_PATIENCE)
                 .map_err(|rejection| rejection.reason)?;
             account_store::keep_later_preloads(options, &self.options());
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;

@@ -184,7 +184,8 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     };
     let mut identity = Identity::new(loaded.options.server_name.clone(), commit);
     announce(&loaded, &identity);
-    let tls = prepare(&loaded.options)?.activate(&loaded.options, None)?;
+    let tls =
+        prepare(&loaded.options)?.activate(&loaded.options, None, std::time::Duration::MAX)?;
     dedicated::check_memory_limit(&loaded.options)?;
     identity.io = IoChoice::make(loaded.options.io)?;
     let (program, logging, signals, stop, ready) = match host {

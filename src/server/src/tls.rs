@@ -100,6 +100,7 @@ impl Certificates {
     }
 
     /// Logs the warnings, and gets the OCSP staples. `earlier` is the set that this one replaces.
+    /// The responders have the time `patience` for certificates that are new.
     ///
     /// # Errors
     /// A certificate that needs a staple gets none.
@@ -107,12 +108,13 @@ impl Certificates {
         mut self,
         options: &Options,
         earlier: Option<&Self>,
+        patience: Duration,
     ) -> Result<Self, String> {
         let plan = Plan::new(self.identities(), &options.stapling)?;
         for warning in warnings(options, &plan) {
             tracing::warn!("{warning}");
         }
-        self.staples = plan.start(earlier.map(|earlier| &earlier.staples))?;
+        self.staples = plan.start(earlier.map(|earlier| &earlier.staples), patience)?;
         Ok(self)
     }
 
@@ -154,7 +156,12 @@ impl Certificates {
     /// As [`read`](Self::read), and if a changed chain is malformed, expired or not yet valid at
     /// `now`. An unchanged chain is not checked, or one expired certificate would block the renewal
     /// of all others.
-    pub(super) fn renew(&self, options: &Options, now: WallTime) -> Result<Self, Rejection> {
+    pub(super) fn renew(
+        &self,
+        options: &Options,
+        now: WallTime,
+        patience: Duration,
+    ) -> Result<Self, Rejection> {
         let renewed = Self::read(options).map_err(|reason| Rejection { reason, retry_at: None })?;
         let seconds = now.since_epoch().as_secs().cast_signed();
         for (file, chain) in &renewed.chains {
@@ -171,9 +178,15 @@ impl Certificates {
             }
         }
         let retry_at = Some(now + STAPLE_RETRY_INTERVAL);
-        renewed.activate(options, Some(self)).map_err(|reason| Rejection { reason, retry_at })
+        renewed
+            .activate(options, Some(self), patience)
+            .map_err(|reason| Rejection { reason, retry_at })
     }
 }
+
+/// How long a reload waits for the staples of new certificates. The control thread does nothing
+/// else meanwhile, but whoever has asked for the reload needs its result.
+pub(super) const RELOAD_PATIENCE: Duration = Duration::from_secs(5);
 
 /// When to load changed files again, if their certificates have got no staple.
 const STAPLE_RETRY_INTERVAL: Duration = Duration::from_secs(10);

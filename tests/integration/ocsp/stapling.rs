@@ -144,6 +144,21 @@ fn an_outage_of_the_responder_keeps_the_stapled_certificate_in_use() {
 }
 
 #[test]
+fn a_rotated_certificate_waits_for_a_silent_responder_in_the_background() {
+    let Some(pki) = Pki::new() else { return };
+    let broker = Broker::new(&pki.tls_first());
+    let silence = pki.responder.mode.lock().unwrap();
+    pki.issue_server("rotated", true);
+    eventually("the responder is asked", || pki.requests() > 0);
+    // A control thread that waited would serve this only after it had rejected the certificate.
+    assert_eq!(broker.monitor("/healthz")["status"], "ok");
+    assert_eq!(stapled(&broker, Listener::Client), "none");
+    assert!(!broker.log().contains("keeping the old ones"), "{}", broker.log());
+    drop(silence);
+    eventually("it is stapled", || stapled(&broker, Listener::Client) == "good");
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_response_is_renewed_before_it_expires_and_a_revocation_ends_the_server() {
     let Some(pki) = Pki::new() else { return };

@@ -83,6 +83,10 @@ impl Renewer {
         drop(self.work.attempted.wait_timeout_while(outcome, timeout, |outcome| outcome.is_none()));
     }
 
+    pub(super) fn has_attempted(&self) -> bool {
+        self.work.outcome.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     /// The status in the current response, or why there is none.
     pub(super) fn status(&self) -> Result<Status, String> {
         if let Some((_, assertion)) = self.work.staple.current(now()) {

@@ -21,6 +21,7 @@ use std::time::Duration;
 use ringmesh_config::{StaplingMode, StaplingOptions};
 use ringmesh_transport::tls::ocsp::{ChainLink, Status};
 use ringmesh_transport::tls::{Demand, Identity};
+use tokio::time::Instant;
 
 use super::renewer::Renewer;
 
@@ -102,20 +103,21 @@ impl<'a> Plan<'a> {
     /// Gets the first responses, and attaches them to the certificates. `earlier` has the staples
     /// of the set that this one replaces, if any.
     ///
-    /// This blocks the control thread, but only for a certificate that is new to it.
+    /// For certificates that are new, this blocks the control thread for up to `patience`.
     ///
     /// # Errors
     /// A new certificate has no response, or a status that its mode does not allow.
-    pub(crate) fn start(self, earlier: Option<&Staples>) -> Result<Staples, String> {
-        /// How long a running server waits, during which it handles no other control work.
-        const RELOAD_WAIT: Duration = Duration::from_secs(5);
+    pub(crate) fn start(
+        self,
+        earlier: Option<&Staples>,
+        patience: Duration,
+    ) -> Result<Staples, String> {
         let none = Staples::default();
         let Staples { active: in_use, pending } = earlier.unwrap_or(&none);
         let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known = std::mem::take(&mut *pending);
         known.extend(in_use.iter().map(|active| Arc::clone(&active.renewer)));
         known.iter().for_each(|renewer| renewer.refresh());
-        let known_before = known.len();
         let mut chosen = Vec::new();
         for (identity, audience, link) in self.wanted {
             let renewer = match known.iter().find(|known| known.serves(&link, self.options)) {
@@ -129,8 +131,9 @@ impl<'a> Plan<'a> {
             pending.push(Arc::clone(&renewer));
             chosen.push((identity, audience, renewer));
         }
-        for renewer in &known[known_before..] {
-            renewer.await_first_attempt(earlier.map_or(Duration::MAX, |_| RELOAD_WAIT));
+        let started = Instant::now();
+        for renewer in pending.iter() {
+            renewer.await_first_attempt(patience.saturating_sub(started.elapsed()));
         }
         let mut staples = Staples::default();
         let mut audiences = Vec::new();
@@ -169,6 +172,12 @@ impl<'a> Plan<'a> {
 }
 
 impl Staples {
+    /// Whether a later set has been rejected, and its first requests are still under way.
+    pub(crate) fn awaits_responder(&self) -> bool {
+        let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        pending.iter().any(|renewer| !renewer.has_attempted())
+    }
+
     /// Whether a status has arrived for which the server must shut down.
     pub(crate) fn demand_shutdown(&self) -> bool {
         self.active.iter().any(|active| {
