@@ -51,6 +51,13 @@ pub(crate) fn name_of(parent: &str, key: &str) -> String {
     name.to_owned()
 }
 
+/// What tells `key` from the other keys of its block: its name, or the key itself if the user has
+/// chosen it.
+pub(crate) fn identity(parent: &str, key: &str) -> String {
+    let name = name_of(parent, key);
+    if name == USER_DEFINED { key.to_owned() } else { name }
+}
+
 /// Merges the spellings of each block in `map`, at every level.
 pub(crate) fn merge_spellings(parent: &str, map: &mut Map) {
     let mut spellings: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -205,9 +212,8 @@ fn restrictions(path: &str, name: &str, node: &Node, found: &mut BTreeMap<String
         }
         _ => {
             for (key, child) in node.entries() {
-                let child_name = name_of(name, key);
-                let step = if child_name == USER_DEFINED { key } else { &child_name };
-                restrictions(&format!("{path}.{step}"), &child_name, child, found);
+                let path = format!("{path}.{}", identity(name, key));
+                restrictions(&path, &name_of(name, key), child, found);
             }
         }
     }
@@ -219,13 +225,9 @@ fn lost_settings(name: &str, earlier: &Node, later: &Node) -> Option<String> {
         let is_lost = !items.is_empty() && !earlier.value.is_same(&later.value);
         return is_lost.then(|| "its entries".to_owned());
     }
-    let step = |key: &String| match name_of(name, key) {
-        child_name if child_name == USER_DEFINED => key.clone(),
-        child_name => child_name,
-    };
     let kept: BTreeMap<String, &Node> =
-        later.entries().into_iter().map(|(key, node)| (step(key), node)).collect();
-    let is_lost = |(key, node): &(&String, &Node)| match kept.get(&step(key)) {
+        later.entries().into_iter().map(|(key, node)| (identity(name, key), node)).collect();
+    let is_lost = |(key, node): &(&String, &Node)| match kept.get(&identity(name, key)) {
         Some(other) => lost_settings(&name_of(name, key), node, other).is_some(),
         None => !node.used,
     };

@@ -1,15 +1,16 @@
 //! Refuses a configuration that names a login for a listener, but would leave it open.
 //!
-//! A login is *lost* if its value is empty, as with `token: $SECRET` when the variable is, or if a
-//! later block of the same name replaces it. That alone is no error: a flag or the users of an
-//! account may protect the listener all the same. So each loss is noted while the file and the
-//! flags are read, and is checked against the final options.
+//! A login is *lost* if its value is empty, as with `token: $SECRET` when the variable is, or with
+//! `users: []` after the last user has left. It is also lost if a later block of the same name
+//! replaces it. That alone is no error: a flag or the users of an account may protect the listener
+//! all the same. So each loss is noted while the file and the flags are read, and is checked
+//! against the final options.
 
 use ringmesh_base::duration::quote;
 
 use crate::keys::ConfigReader;
 use crate::options::Options;
-use crate::repeats::{TOP, name_of};
+use crate::repeats::{TOP, identity, name_of};
 use crate::syntax::tree::{ConfigError, Map, Node, Value, in_file_order};
 
 /// A login that the configuration names, but that has no effect.
@@ -60,10 +61,12 @@ impl Listener {
     }
 
     /// Whether the listener exists and admits anyone. TLS between servers is always mutual, so it
-    /// counts as a login. Listeners without logins of their own use those of clients.
+    /// counts as a login. Listeners without logins of their own use those of clients, and so also
+    /// the `no_auth_user`, which was meant for the clients' listener.
     fn is_open(self, options: &Options) -> bool {
         let admits_any_client = options.authorization.callout.is_none()
             && (!options.auth_required() || options.allows_anonymous());
+        let inherits_none = admits_any_client || options.no_auth_user.is_some();
         match self {
             Self::Clients => admits_any_client,
             Self::Routes => options.cluster.as_ref().is_some_and(|cluster| {
@@ -72,11 +75,11 @@ impl Listener {
             Self::Gateways => (options.gateway.as_ref())
                 .is_some_and(|gateway| gateway.login.is_none() && gateway.tls.is_none()),
             Self::LeafNodes => (options.leafnodes.as_ref())
-                .is_some_and(|leafnodes| leafnodes.users.is_empty() && admits_any_client),
+                .is_some_and(|leafnodes| leafnodes.users.is_empty() && inherits_none),
             Self::WebSocket => (options.websocket.as_ref())
-                .is_some_and(|websocket| websocket.auth.credentials.is_none() && admits_any_client),
+                .is_some_and(|websocket| websocket.auth.credentials.is_none() && inherits_none),
             Self::Mqtt => (options.mqtt.as_ref())
-                .is_some_and(|mqtt| mqtt.auth.credentials.is_none() && admits_any_client),
+                .is_some_and(|mqtt| mqtt.auth.credentials.is_none() && inherits_none),
         }
     }
 
@@ -99,49 +102,101 @@ impl ConfigReader {
         for (key, node) in in_file_order(root) {
             let name = name_of(TOP, key);
             if let Some(listener) = Listener::of(&name) {
-                self.lost_logins(listener, key, &name, node);
+                self.lost_logins(listener, TOP, key, &name, node);
             }
         }
     }
 
-    fn lost_logins(&mut self, listener: Listener, key: &str, name: &str, node: &Node) {
+    fn lost_logins(
+        &mut self,
+        listener: Listener,
+        parent: &str,
+        key: &str,
+        name: &str,
+        node: &Node,
+    ) {
         let mut lose = |text: String| {
             self.settings.lost_logins.push(LostLogin { listener, error: node.error(text) });
         };
-        let is_empty = matches!(&node.value, Value::Text(text) if text.is_empty());
-        let (cause, remedy) = match &node.variable {
-            Some(variable) => (format!(", because ${variable} is"), "set the variable"),
-            None => (String::new(), "give it a value"),
-        };
-        let key = quote(key);
-        if is_empty && matches!(name, "user" | "token" | "operator") {
-            lose(format!("{key} is empty{cause}, {}: {remedy}, or remove it", listener.risk()));
-        }
-        if let Some(earlier) = node.replaced.iter().find(|earlier| names_login(name, earlier)) {
+        if let Some(earlier) = node.replaced.iter().find(|earlier| drops_login(name, earlier, node))
+        {
             lose(format!(
-                "{key} replaces the one at {}, {}: merge the two, or remove one",
+                "{} replaces the one at {}, {}: merge the two, or remove one",
+                quote(key),
                 earlier.position,
                 listener.risk()
             ));
         }
-        // A user may have no password, for example to be mapped from a certificate. But nobody
-        // takes a password from a variable in order to have none.
-        let has_flag = listener == Listener::Clients
-            && self.settings.password.as_ref().is_some_and(|password| !password.is_empty());
-        if is_empty && name == "password" && node.variable.is_some() && !has_flag {
-            let text = format!(
-                "{key} is empty{cause}, so a user's name would be enough to log in: {remedy}, or \
-                 remove the key"
-            );
-            self.errors.push(node.error(text));
+        // An account without users is common, and admits nobody.
+        let is_login = matches!(name, "user" | "token" | "operator" | "trusted")
+            || (parent, name) == ("authorization", "users");
+        if is_login && is_empty(node) {
+            lose(empty_message(key, node, &listener.risk()));
         }
+        self.check_empty_password(listener, name, node);
         if let (Value::Array(users), "users") = (&node.value, name) {
-            users.iter().for_each(|user| self.lost_logins(listener, name, name, user));
+            users.iter().for_each(|user| self.check_empty_password(listener, name, user));
         }
         for (key, child) in node.entries() {
-            self.lost_logins(listener, key, &name_of(name, key), child);
+            self.lost_logins(listener, name, key, &name_of(name, key), child);
         }
     }
+
+    /// Rejects an empty password beside a user's name in `block`, which has the name `name`.
+    ///
+    /// An entry of `users` may have none: it may be a guest, or be mapped from a certificate. But
+    /// nobody takes a password from a variable in order to have none.
+    fn check_empty_password(&mut self, listener: Listener, name: &str, block: &Node) {
+        let find = |wanted: &str| {
+            block.entries().into_iter().rfind(|(key, _)| name_of(name, key) == wanted)
+        };
+        let Some((key, password)) = find("password") else { return };
+        let is_given = |flag: &Option<String>| {
+            listener == Listener::Clients
+                && name == "authorization"
+                && flag.as_ref().is_some_and(|value| !value.is_empty())
+        };
+        let has_user =
+            find("user").is_some_and(|(_, user)| !is_empty(user)) || is_given(&self.settings.user);
+        if has_user
+            && is_empty(password)
+            && !is_given(&self.settings.password)
+            && (name != "users" || password.variable.is_some())
+        {
+            let text = empty_message(key, password, "so a user's name would be enough to log in");
+            self.errors.push(password.error(text));
+        }
+    }
+}
+
+fn is_empty(node: &Node) -> bool {
+    matches!(&node.value, Value::Text(text) if text.is_empty())
+        || matches!(&node.value, Value::Array(items) if items.is_empty())
+}
+
+fn empty_message(key: &str, node: &Node, risk: &str) -> String {
+    let (cause, remedy) = match &node.variable {
+        Some(variable) => (format!(", because ${variable} is"), "set the variable"),
+        None => (String::new(), "give it a value"),
+    };
+    format!("{} is empty{cause}, {risk}: {remedy}, or remove it", quote(key))
+}
+
+/// Whether `earlier` has a login in a place where `later` has none. To give the system account
+/// other users drops nothing, although such a file admits anonymous clients before and after.
+fn drops_login(name: &str, earlier: &Node, later: &Node) -> bool {
+    if !names_login(name, earlier) {
+        return false;
+    }
+    let kept = later.entries();
+    !names_login(name, later)
+        || earlier.entries().into_iter().any(|(key, child)| {
+            let child_name = name_of(name, key);
+            match kept.iter().find(|(other, _)| identity(name, other) == identity(name, key)) {
+                Some((_, other)) => drops_login(&child_name, child, other),
+                None => names_login(&child_name, child),
+            }
+        })
 }
 
 /// Whether a value, which has the name `name`, makes some peers log in.

@@ -136,7 +136,7 @@ impl ConfigReader {
         wrong: impl Fn(String) -> ConfigError,
     ) -> Vec<User> {
         let Value::Array(entries) = &node.value else {
-            let text = format!("Expected users field to be an array, got {}", node.value);
+            let text = not_a_user_list(&node.value);
             self.errors.push(wrong(text));
             return Vec::new();
         };
@@ -151,7 +151,7 @@ impl ConfigReader {
     /// name, is reported at the position of its last value.
     fn user(&mut self, node: &Node) -> Option<User> {
         if !matches!(node.value, Value::Map(_)) {
-            let text = format!("Expected user entry to be a map/struct, got {}", node.value);
+            let text = not_a_user(&node.value);
             self.errors.push(node.error(text));
             return None;
         }
@@ -192,6 +192,25 @@ impl ConfigReader {
             return None;
         }
         Some(user)
+    }
+}
+
+/// The message for a `users` that is no list.
+pub(super) fn not_a_user_list(value: &Value) -> String {
+    format!("Expected users field to be an array, got {}", in_place_of_user(value))
+}
+
+/// The message for an entry of `users` that is no block.
+pub(super) fn not_a_user(value: &Value) -> String {
+    format!("Expected user entry to be a map/struct, got {}", in_place_of_user(value))
+}
+
+/// A string there is usually `name:password`, so it is not shown.
+fn in_place_of_user(value: &Value) -> String {
+    if matches!(value, Value::Text(_)) {
+        "a string: write users: [{user: NAME, password: SECRET}]".to_owned()
+    } else {
+        value.to_string()
     }
 }
 

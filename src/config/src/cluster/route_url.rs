@@ -183,7 +183,11 @@ impl RouteUrlError {
     pub(crate) fn describe(&self, text: &str, kind: &str, example: &str) -> String {
         let shown = redact(text.trim());
         let base = format!("error parsing {kind} url [{}]", quote(&shown));
+        let is_list = text.contains(',') && text.matches("://").count() > 1;
         match self {
+            Self::Malformed | Self::Credentials if is_list => {
+                format!("{base}: give each URL its own quotes, as in [\"{example}\", ...]")
+            }
             Self::Malformed if shown != text.trim() => {
                 format!("{base}: write it as {example}, {CREDENTIALS_REMEDY}")
             }

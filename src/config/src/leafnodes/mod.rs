@@ -16,7 +16,9 @@ use ringmesh_proto::leaf_handshake::Version;
 use ringmesh_transport::{Compression, Mode};
 
 use super::accounts::GLOBAL_ACCOUNT;
-use super::authorization::{check_nkey, check_password, timeout_seconds};
+use super::authorization::{
+    check_nkey, check_password, not_a_user, not_a_user_list, timeout_seconds,
+};
 use super::compression::CompressionSettings;
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
@@ -209,7 +211,7 @@ impl ConfigReader {
                         }
                     }
                     other => {
-                        let text = format!("Expected users field to be an array, got {other}");
+                        let text = not_a_user_list(other);
                         self.errors.push(value.error(text));
                     }
                 },
@@ -227,7 +229,7 @@ impl ConfigReader {
 
     fn leafnode_user(&mut self, node: &Node) -> Option<LeafnodeUser> {
         if !matches!(node.value, Value::Map(_)) {
-            let text = format!("Expected user entry to be a map/struct, got {}", node.value);
+            let text = not_a_user(&node.value);
             self.errors.push(node.error(text));
             return None;
         }

@@ -74,7 +74,8 @@ pub(crate) fn parse_file(path: &str, inputs: &Inputs<'_>) -> Result<Map, String>
 
 fn parse_included(path: &str, budget: &mut Budget<'_>, depth: usize) -> Result<Map, String> {
     let bytes = (budget.inputs.read_file)(path)?;
-    let text = decode_text(&bytes);
+    // `cat` leaves the byte order mark of each part at the beginning of a line.
+    let text = decode_text(&bytes).replace("\n\u{feff}", "\n");
     if budget.files.insert(path.to_owned()) {
         budget.nodes_max += text.len() * NODES_PER_BYTE;
     }

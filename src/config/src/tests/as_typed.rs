@@ -25,6 +25,12 @@ fn the_escapes_of_json_are_decoded() {
 }
 
 #[test]
+fn files_with_byte_order_marks_can_be_concatenated() {
+    let joined = with_variable("\u{feff}a: 1\r\n\u{feff}# remark\r\n\u{feff}b: 2", "");
+    assert_eq!(joined.unwrap(), r#"{"a":1,"b":2}"#);
+}
+
+#[test]
 fn a_list_in_a_variable_keeps_all_its_entries() {
     let urls = Ok(r#"{"r":["nats://a:1","nats://b:2"]}"#.to_owned());
     for value in ["nats://a:1,nats://b:2", "nats://a:1, nats://b:2,", "nats://a:1\nnats://b:2\n"] {
@@ -65,6 +71,7 @@ fn an_error_names_the_right_spelling() {
         ("max_payload: \"1MB\"", "without quotes"),
         ("server_tags: [“a b”]", "typographic quotes"),
         ("p\0o\0r\0t\0", "save it as UTF-8"),
+        ("cluster { routes: [\"nats://a:1,nats://b:2\"] }", "give each URL its own quotes"),
         ("ocsp: always", "{ mode: always }"),
         ("remote_syslog: \"logs:514\"", "udp://host:514"),
     ] {

@@ -81,6 +81,47 @@ fn an_empty_value_does_not_open_a_listener() {
 }
 
 #[test]
+fn an_empty_list_or_password_does_not_open_a_listener() {
+    for (text, cause) in [
+        ("authorization { users: [] }", "\"users\" is empty, so clients would need no login"),
+        ("leafnodes { port: 1, authorization { users: [] } }", "so leaf nodes would need no login"),
+        ("operator: []", "so clients would need no login"),
+        ("authorization { user: ann, password: '' }", "a user's name would be enough"),
+        ("cluster { port: 1, authorization { user: r, pass: '' } }", "name would be enough"),
+    ] {
+        assert_refused(text, cause);
+    }
+    let old = format!("authorization {{ {ANN} }}");
+    let error = reloaded(&[], &old, "authorization { users: [] }").unwrap_err();
+    assert!(error.contains("would need no login"), "{error}");
+}
+
+#[test]
+fn a_listener_that_loses_its_login_does_not_fall_back_to_the_no_auth_user() {
+    for (block, keys, who) in &LISTENERS[2..] {
+        let text = format!(
+            "authorization {{ {ANN} }}\nno_auth_user: ann\n\
+             {block} {{ {keys}, authorization {{ user: $EMPTY, password: $EMPTY }} }}"
+        );
+        assert_refused(&text, &format!("so {who} would need no login"));
+    }
+}
+
+#[test]
+fn a_file_that_loses_no_login_keeps_working() {
+    let system = |user: &str| format!("accounts {{ \"$SYS\" {{ users: [{{user: {user}}}] }} }}\n");
+    let overridden = load(&(system("a") + &system("b"))).unwrap().options;
+    assert_eq!(overridden, load(&system("b")).unwrap().options);
+    for text in [
+        "authorization { user: $EMPTY, password: $EMPTY, token: t }".to_owned(),
+        format!("authorization {{ users: [] }}\naccounts {{ A {{ {ANN} }}, B {{ users: [] }} }}"),
+    ] {
+        assert!(load(&text).expect(&text).options.auth_required(), "{text}");
+    }
+    assert!(started(&["--pass", "p"], Some("authorization { user: u, password: '' }")).is_ok());
+}
+
+#[test]
 fn a_reload_does_not_open_a_listener() {
     let old = "authorization { token: t }";
     for new in [format!("{old}\nauthorization {{ timeout: 3 }}"), old.replace(" t ", " '' ")] {
@@ -215,6 +256,10 @@ fn no_message_shows_the_password_of_a_mistyped_url() {
             "leaf { remotes: [{url: \"nats://h\", proxy { url: URL }}] }",
             "resolver: 'URL(URL)'",
             "authorization { users: {user: a, password: hunter2} }",
+            "authorization { users: 'a:hunter2' }",
+            "accounts { A { users: ['a:hunter2'] } }",
+            "leaf { authorization { users: 'a:hunter2' } }",
+            "leaf { authorization { users: ['a:hunter2'] } }",
         ] {
             let text = text.replace("URL", &format!("\"{url}\""));
             outputs.push(load(&text).map_or_else(|error| error, |it| it.warnings.concat()));
