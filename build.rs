@@ -44,6 +44,12 @@ fn link_mimalloc() {
     for object in objects {
         println!("cargo::rustc-link-arg-bins={}", object.display());
     }
+    // Cargo puts these objects after the system's libraries, and GNU ld does not go back to an
+    // archive. The executable would lack whatever only mimalloc needs from them. At this point `-lc`
+    // selects the shared library, with which a static executable links, but crashes.
+    let features = std::env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
+    let libc = if features.contains("crt-static") { "-l:libc.a" } else { "-lc" };
+    println!("cargo::rustc-link-arg-bins=-Wl,--start-group,-lgcc,{libc},--end-group");
 }
 
 fn checked_out() -> Option<String> {
