@@ -34,6 +34,9 @@ PEER = [os.environ["PEER"]]
 # The errors for a missing leader and for a server that seems offline, also as the CLI prints them.
 UNAVAILABLE = re.compile(rb'("err_code":|\()(10008|10118)\b|peer offline')
 NOT_FOUND = re.compile(rb'"err_code":(10059|10014)\b')
+# How long an API request goes without a response before it is sent again. It exceeds the server's
+# own timeout.
+RESEND_INTERVAL = 16
 
 
 async def listed(store):
@@ -57,13 +60,24 @@ async def entries(read):
 
 
 def wait_for_leaders(client):
-    """Makes a client repeat the API requests that a cluster refuses during an election."""
+    """Makes a client repeat the API requests that a cluster refuses or drops during an election."""
     request = client.request
 
     async def patient(subject, *args, **options):
         is_repeated = False
+        # A caller with a shorter timeout expects it to expire.
+        may_resend = subject.startswith("$JS.API.") and options.get("timeout") == LIMIT
+        if may_resend:
+            options["timeout"] = RESEND_INTERVAL
         while True:
-            response = await request(subject, *args, **options)
+            try:
+                response = await request(subject, *args, **options)
+            except nats.errors.TimeoutError:
+                # A change whose leader is lost gets no response, and may have taken effect.
+                if not may_resend:
+                    raise
+                is_repeated = True
+                continue
             if is_repeated and ".DELETE." in subject and NOT_FOUND.search(response.data):
                 response.data = b'{"success":true}'
             if not (subject.startswith("$JS.API.") and UNAVAILABLE.search(response.data)):
