@@ -123,4 +123,5 @@ pub use api::system_account_rejection;
 pub use bus::{MessageBus, PublishOutcome, Waiter};
 pub use node::{BarrierScope, FORMAT_LEVEL, JetStream, SealedStore, SharedState};
 pub use overload::StreamBacklog;
+pub use ringmesh_replication::is_only_copy;
 pub use ringmesh_storage::Gather;

@@ -93,7 +93,7 @@ pub use catalog::{
 };
 pub use group::{
     Address, GroupId, Limits, Member, MemberStatus, NodeId, ReplicaId, Role, Status, SyncReason,
-    Voters,
+    Voters, is_only_copy,
 };
 pub use node::{
     Barrier, Create, Destination, Error, Event, FRAME_HEADER_BYTES, Frame, Levels, Node, OpenError,

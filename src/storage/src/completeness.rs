@@ -39,11 +39,20 @@ pub(crate) fn check(fs: &Fs, options: &Options, recovered: &Recovered) -> Result
     let refuse = |cause| {
         Err(Error::Incomplete { cause: Box::new(cause), consent: options.directory.join(CONSENT) })
     };
-    if let Some(cause) = &recovered.missing {
+    let mut logs = Vec::new();
+    for log in recovered.logs.values() {
+        let annotation = partition::annotation_data(&log.image.lock())?;
+        if options.is_only_copy.is_none_or(|is_only| is_only(&log.state.hard_state, &annotation)) {
+            logs.push(log);
+        }
+    }
+    if let Some(cause) = &recovered.missing
+        && (options.is_only_copy.is_none() || logs.iter().any(|log| log.state.is_damaged))
+    {
         return refuse(cause.clone());
     }
     let verifier = Verifier::new(fs.clone(), Codec::default(), options);
-    for log in recovered.logs.values() {
+    for log in logs {
         let references = log.entries().filter_map(|entry| partition::reference_of(&entry));
         let state = partition::segments_state(&log.image.lock()).to_vec();
         if let Some(cause) = verifier.find_missing(log.id, &state, references)? {

@@ -10,6 +10,8 @@ use ringmesh_ring::file::Access;
 
 use crate::Encryption;
 
+type IsOnlyCopy = fn(hard_state: &[u8], annotation: &[u8]) -> bool;
+
 /// Sizes and timeouts. Budgets are per shard; see [`with_memory`](Self::with_memory).
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -23,6 +25,9 @@ pub struct Options {
     /// [`Error::Incomplete`](crate::Error::Incomplete), until an operator accepts that. Otherwise
     /// what is missing counts as corrupt, for a caller that can fetch it from other replicas.
     pub refuses_missing_data: bool,
+    /// Limits that refusal to the partitions which have no other replica. It is given a partition's
+    /// hard state, and the data of its checkpoint's [annotation](crate::Annotation).
+    pub is_only_copy: Option<IsOnlyCopy>,
     /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub wal_access: Access,
     /// The longest time that an [unsynced entry](crate::Partition::append_unsynced) stays
@@ -99,6 +104,7 @@ impl Options {
             seed,
             encryption: None,
             refuses_missing_data: false,
+            is_only_copy: None,
             wal_access: Access::Direct,
             sync_interval: None,
             wal_file_bytes_min: 256 << 10,

@@ -123,6 +123,40 @@ fn two_histories_are_reported_and_either_can_be_served() {
 }
 
 #[test]
+fn a_member_starts_without_its_segments_only_if_other_replicas_have_them() {
+    let mut cluster = start(&KINDS);
+    let root = cluster.nodes[2].dir().join("jetstream/store");
+    let fill_and_lose_segments = |cluster: &mut Cluster, name: &str| {
+        let mut client = cluster.client(0);
+        (1..=3).for_each(|seq| client.store(name, seq, &"x".repeat(20_000)));
+        eventually("all messages on c", || {
+            let report = cluster.nodes[2].monitor("/jsz");
+            report["streams"] == 1 && report["messages"] == 3
+        });
+        cluster.stop(2);
+        std::fs::remove_dir_all(root.join("segments")).unwrap();
+    };
+
+    cluster.client(0).js_ok("STREAM.CREATE.R", json!({ "name": "R", "num_replicas": 3 }));
+    fill_and_lose_segments(&mut cluster, "R");
+    cluster.restart(2);
+    await_health(&cluster, HEALTHY);
+    cluster.client(0).js_ok("STREAM.DELETE.R", "");
+
+    cluster.client(0).js_ok("STREAM.CREATE.S", stream_on("c"));
+    fill_and_lose_segments(&mut cluster, "S");
+    let consent = root.join("accept-missing-data");
+    eventually("the refusal", || {
+        cluster.nodes[2].spawn();
+        // The ports of the previous process may still be in use.
+        cluster.nodes[2].await_ready().unwrap_err().contains(consent.to_str().unwrap())
+    });
+    std::fs::write(consent, "").unwrap();
+    cluster.restart(2);
+    assert_eq!(state(&cluster)["lost"]["msgs"], json!([1, 2, 3]));
+}
+
+#[test]
 fn a_store_without_its_layout_file_is_set_aside_and_can_be_completed() {
     let mut cluster = start(&KINDS);
     let mut client = cluster.client(0);

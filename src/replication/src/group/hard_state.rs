@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::history::Position;
 use super::membership::Membership;
 use super::{Failure, Identity};
+use crate::node::METADATA;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct HardState {
@@ -102,6 +103,21 @@ impl HardState {
             Some(_) => Err(Failure::InvalidState),
         }
     }
+}
+
+/// Whether a partition holds the only replica of a stream, as of its last checkpoint. This is for
+/// [`Options::is_only_copy`](ringmesh_storage::Options::is_only_copy).
+///
+/// The metadata group is left out. Its founder is alone until a checkpoint has the other members,
+/// and the cluster itself notices if no server has the metadata.
+#[must_use]
+pub fn is_only_copy(hard_state: &[u8], annotation: &[u8]) -> bool {
+    let Ok(Some(hard)) = HardState::parse(hard_state) else { return false };
+    let applied = Membership::parse(annotation)
+        .filter(|applied| applied.index > hard.membership.index || !hard.membership.is_valid());
+    hard.identity.group != METADATA
+        && hard.has_joined
+        && applied.as_ref().unwrap_or(&hard.membership).is_only_member(hard.identity.replica)
 }
 
 const VERSION: u8 = 1;

@@ -38,6 +38,7 @@ use ringmesh_ring::Time;
 use ringmesh_storage::{Gather, Partition, PartitionId};
 
 use hard_state::HardState;
+pub use hard_state::is_only_copy;
 pub(crate) use inspect::apply_log;
 use replica::Replica;
 use shard::Shard;

@@ -38,8 +38,7 @@ use crate::group::{self, DiskHealth, NodeId};
 use crate::protocol::{Control, Envelope, Kind, Local};
 use metadata::Metadata;
 use replicas::Replicas;
-pub(crate) use seat::IDENTITY;
-use seat::METADATA;
+pub(crate) use seat::{IDENTITY, METADATA};
 use shard::Shard;
 use waits::WaitLog;
 

@@ -26,7 +26,7 @@ use crate::memory_only::SelfRescue;
 use crate::protocol::{self, ClusterMembership, Decision, View};
 
 /// The metadata group. The catalog never allocates this id.
-pub(super) const METADATA: GroupId = GroupId(0);
+pub(crate) const METADATA: GroupId = GroupId(0);
 
 /// This server's place in its cluster.
 pub(super) struct Seat {

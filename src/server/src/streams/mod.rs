@@ -266,13 +266,17 @@ impl StoreDir {
         let settings = ringmesh_storage::Options {
             encryption: encryption.cloned(),
             sync_interval,
-            // A member of a cluster fetches what it lacks from the other replicas.
-            refuses_missing_data: !options.is_replicated,
             ..defaults
         };
         if options.is_replicated {
             quarantine_if_lost(&path, &settings)?;
         }
+        let settings = ringmesh_storage::Options {
+            refuses_missing_data: true,
+            // A member of a cluster fetches what it lacks from the other replicas, if any exist.
+            is_only_copy: options.is_replicated.then_some(ringmesh_jetstream::is_only_copy),
+            ..settings
+        };
         let disk: Arc<dyn Disk> = Arc::new(LocalDisk);
         let directory = open_directory(&disk, &settings, options.memory_budget, shards.into())
             .map_err(cannot_start)?;

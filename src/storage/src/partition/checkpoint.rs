@@ -245,6 +245,10 @@ pub(crate) fn segments_state(image: &Image) -> &[u8] {
     image.fields.get(SEGMENTS).map_or(&[], Vec::as_slice)
 }
 
+pub(crate) fn annotation_data(image: &Image) -> Result<Vec<u8>> {
+    parse::<(u64, u64, Vec<u8>)>(image, ANNOTATION).map(|(_, _, data)| data)
+}
+
 fn put(key: &[u8], value: &impl Serialize) -> Edit {
     Edit::Put(key.to_vec(), postcard::to_stdvec(value).expect("writing to a vector cannot fail"))
 }

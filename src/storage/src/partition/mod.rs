@@ -42,7 +42,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-pub(crate) use self::checkpoint::segments_state;
+pub(crate) use self::checkpoint::{annotation_data, segments_state};
 pub(crate) use self::direct::{reference_of, resolve_entry};
 use self::messages::Messages;
 pub use self::pin::Pin;

@@ -210,6 +210,19 @@ fn a_segment_that_was_copied_after_an_erasure_in_place_is_refused() {
 }
 
 #[test]
+fn a_store_is_not_refused_for_data_that_other_replicas_have() {
+    for (extension, marker) in [(".seg", "segment"), (".wal", "logged")] {
+        let mut server = stopped_server();
+        let (path, _) = file_with(&server, extension, marker.as_bytes());
+        fs(&server).remove(&path).unwrap();
+        server.options.is_only_copy = Some(|_, _| true);
+        assert!(matches!(server.open(1), Err(Error::Incomplete { .. })), "{marker}");
+        server.options.is_only_copy = Some(|_, _| false);
+        server.open(1).unwrap();
+    }
+}
+
+#[test]
 fn a_gap_in_the_wal_is_refused_unless_corruption_explains_it() {
     for is_corrupt in [true, false] {
         let mut server = stopped_server();
