@@ -25,6 +25,10 @@ const MEMORY_MAX: Duration = Duration::from_secs(10);
 /// Each byte that a recipient reads buys it this many nanoseconds as a [reader](Lag::is_reading).
 /// That is 6.4 MB/s, the rate to which nats-server slows a publisher of small messages.
 const NANOS_PER_BYTE: u64 = 156;
+/// How long a recipient may count as a reader without progress. Its publishers can be stopped for
+/// that long after it has stopped reading, so this only covers the steps in which a full send
+/// buffer becomes free: a third of 4 MiB, which takes 220 ms at that rate.
+const READS_AHEAD_MAX: Duration = Duration::from_millis(250);
 /// The time without progress after which a peer has stopped reading. It covers a garbage
 /// collection, and the large steps in which a socket's send buffer becomes free.
 pub(super) const STOPPED_AFTER: Duration = Duration::from_millis(500);
@@ -67,7 +71,7 @@ impl Lag {
         let earned = Duration::from_nanos(bytes as u64 * NANOS_PER_BYTE);
         // Publishers are checked right after progress, so one send alone must not count.
         self.is_steady = now < self.reads_until;
-        self.reads_until = (self.reads_until.max(now) + earned).min(now + STOPPED_AFTER);
+        self.reads_until = (self.reads_until.max(now) + earned).min(now + READS_AHEAD_MAX);
     }
 
     /// Whether the recipient reads fast enough that its publishers may be held to its pace. If any
@@ -103,7 +107,7 @@ mod tests {
             let mut lag = Lag::default();
             (0..=100).for_each(|step| lag.on_sent(at(step * 100), bytes));
             assert_eq!(lag.is_reading(at(10_000)), expected, "{bytes} bytes per 100 ms");
-            assert!(!lag.is_reading(at(10_000) + STOPPED_AFTER));
+            assert!(!lag.is_reading(at(10_250)));
         }
     }
 
