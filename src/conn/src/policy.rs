@@ -79,6 +79,9 @@ pub enum Ingested {
     Published {
         /// The new subject, if a mapping changed it.
         mapped: Option<SubjectBuf>,
+        /// The message only had to be matched and delivered, and so will any other with the same
+        /// control line, as long as the sender may publish to its subject.
+        is_plain: bool,
     },
     /// The message was not authorized.
     Dropped,

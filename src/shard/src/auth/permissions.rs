@@ -4,8 +4,8 @@
 //! guard also filters deliveries.
 //!
 //! A client that repeats a control line such as `PUB ticks 64` takes a *fast path*, which caches
-//! that line and skips authorization. So the cache must be cleared whenever the same line could get
-//! another verdict.
+//! that line and skips authorization. So a line is cached only if its verdict lasts, and the cache
+//! is cleared when the permissions change.
 
 use std::sync::Arc;
 
@@ -39,9 +39,16 @@ impl Authorizer<'_> {
         false
     }
 
-    /// Whether a client may publish to a subject. If only `allow_responses` permits it, the control
-    /// line is removed from the cache: that permission runs out, and the fast path would not check
-    /// it again.
+    /// Whether a client may publish to a subject until its permissions change, and not only as far
+    /// as `allow_responses` lets it.
+    pub(crate) fn may_keep_publishing(&self, slot: ConnSlot, subject: &[u8]) -> bool {
+        let permissions = self.conns.sessions.get(slot).and_then(|it| it.permissions.as_ref());
+        permissions.is_none_or(|permissions| {
+            permissions.rules().responses.is_none() || permissions.may_publish(subject)
+        })
+    }
+
+    /// Whether a client may publish this message to a subject.
     pub(crate) fn may_publish(
         &mut self,
         slot: ConnSlot,
@@ -50,11 +57,6 @@ impl Authorizer<'_> {
     ) -> bool {
         let verdict =
             self.routing.router.may_publish(&mut self.conns.links, slot, account, subject);
-        if verdict != Publishing::Allowed
-            && let Some(publisher) = self.conns.sessions.publisher_mut(slot)
-        {
-            publisher.invalidate_publish_cache();
-        }
         // An eviction is reported only now, because it does no harm to a subscriber that never
         // responds.
         if verdict == Publishing::Denied

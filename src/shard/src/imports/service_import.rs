@@ -81,11 +81,6 @@ impl<'a> ServiceChain<'a> {
     pub(super) fn follow(&mut self, hop: Hop) {
         self.hops.push(hop);
     }
-
-    /// Whether any import has applied.
-    pub(super) fn has_matched(&self) -> bool {
-        !self.used.is_empty()
-    }
 }
 
 /// The origin of a request in the exporting account.

@@ -16,8 +16,8 @@
 //! cached. At the second message the recipients are looked up and cached too, until interest
 //! changes. From then on such messages skip parsing and matching.
 //!
-//! A client's line stays cached only if its message was authorized, had no headers, and was neither
-//! mapped nor sent to an imported service, because the fast path runs none of those stages.
+//! A client's line is cached only after the pipeline has reported a plain delivery: the message was
+//! authorized, had no headers, and no mapping or import applies. The fast path runs no such stage.
 
 use std::sync::Arc;
 

@@ -13,23 +13,24 @@ use crate::drivers::Pipeline;
 use crate::owners::Context;
 
 impl Pipeline<'_> {
-    /// Maps the subject of a client's message; `None` if no mapping applies.
+    /// Maps the subject of a client's message. Returns the new subject, if any, and whether a
+    /// mapping applies: a weighted mapping may leave some messages as they are.
     #[inline(never)]
-    pub(super) fn map_subject(&mut self, sender: Sender, subject: &[u8]) -> Option<SubjectBuf> {
+    pub(super) fn map_subject(
+        &mut self,
+        sender: Sender,
+        subject: &[u8],
+    ) -> (Option<SubjectBuf>, bool) {
         let Sender { slot, account, .. } = sender;
-        let mapping = mapping::find(&self.cx.options.accounts.get(account).mappings, subject)?;
-        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
-            // A repeat of this control line must not take the fast path, which would skip the
-            // mapping.
-            publisher.invalidate_publish_cache();
-        }
-        mapping.apply(subject, &self.cx.options.cluster_name, &mut self.cx.random).unwrap_or_else(
-            |_| {
-                self.recorder().log_rule(slot, subject, Rule::SubjectBounds);
-                self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
-                Some(Subject::UNROUTABLE.into())
-            },
-        )
+        let mappings = &self.cx.options.accounts.get(account).mappings;
+        let Some(mapping) = mapping::find(mappings, subject) else { return (None, false) };
+        let mapped = mapping.apply(subject, &self.cx.options.cluster_name, &mut self.cx.random);
+        let mapped = mapped.unwrap_or_else(|_| {
+            self.recorder().log_rule(slot, subject, Rule::SubjectBounds);
+            self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
+            Some(Subject::UNROUTABLE.into())
+        });
+        (mapped, true)
     }
 }
 

@@ -72,7 +72,7 @@ impl Pipeline<'_> {
             && self.cx.options.has_gateways()
             && crate::protocols::gateway::route_reply(self, slot, message)
         {
-            return Ingested::Published { mapped: None };
+            return Ingested::Published { mapped: None, is_plain: false };
         }
         self.ingest_with(&Stages::of(self.cx, self.conns, sender), message)
     }
@@ -178,7 +178,7 @@ impl Pipeline<'_> {
         let sender = stages.sender;
         if sender.policy.trust == Trust::Peer {
             self.forward(stages, message);
-            return Ingested::Published { mapped: None };
+            return Ingested::Published { mapped: None, is_plain: false };
         }
         let slot = sender.slot;
         let original_subject = message.subject;
@@ -187,7 +187,8 @@ impl Pipeline<'_> {
         if original_subject.starts_with(ACK_PREFIX) {
             self.conns.note_ack(slot, message);
         }
-        let mapped = if stages.maps { self.map_subject(sender, original_subject) } else { None };
+        let (mapped, has_mapping) =
+            if stages.maps { self.map_subject(sender, original_subject) } else { (None, false) };
         let renamed;
         let message = if let Some(subject) = &mapped {
             self.trace_recorder().record_trace_step(message.traced, |cx| cx.mapped(subject));
@@ -234,17 +235,17 @@ impl Pipeline<'_> {
             message = &restricted;
         }
         self.conns.note_pull(slot, message.subject, message);
-        self.import_and_deliver(stages, message);
-        Ingested::Published { mapped }
+        let may_be_imported = self.import_and_deliver(stages, message);
+        let is_plain = !has_mapping
+            && !may_be_imported
+            && message.header_len.is_none()
+            && !may_have_prefix(message.subject)
+            && !stages.responds();
+        Ingested::Published { mapped, is_plain }
     }
 
     #[cold]
     fn reject(&mut self, sender: Sender, message: &Message<'_>, denial: Denial<'_>) -> Ingested {
-        // A repeated control line skips the pipeline. If this line stayed cached, the client could
-        // get the rejected message through by sending it again.
-        if let Some(publisher) = self.conns.sessions.publisher_mut(sender.slot) {
-            publisher.invalidate_publish_cache();
-        }
         let (Denial::Permission(violation)
         | Denial::Reserved(violation)
         | Denial::Rule(violation, _)) = denial;
@@ -275,9 +276,10 @@ impl Pipeline<'_> {
         outcome
     }
 
-    /// Delivers an authorized message to imported services and in its own account.
+    /// Delivers an authorized message to imported services and in its own account. Returns whether
+    /// an import may apply to its subject.
     #[inline(always)]
-    fn import_and_deliver(&mut self, stages: &Stages, message: &Message<'_>) {
+    fn import_and_deliver(&mut self, stages: &Stages, message: &Message<'_>) -> bool {
         let sender = stages.sender;
         let slot = sender.slot;
         let is_client = sender.policy.trust == Trust::Client;
@@ -310,18 +312,19 @@ impl Pipeline<'_> {
             message = &rewritten;
         }
         let wants_responders = stages.wants_no_responders && message.reply.is_some();
-        let mut is_imported = false;
-        let mut shards = ShardSet::NONE;
-        if stages.imports || may_have_prefix(message.subject) {
-            let imported = self.import(slot, wants_responders, message);
-            is_imported = !imported.has_no_recipient();
-            shards = imported.shards;
-        }
+        let imported = if stages.imports || may_have_prefix(message.subject) {
+            self.import(slot, wants_responders, message)
+        } else {
+            None
+        };
+        let is_imported = imported.is_some_and(|imported| !imported.has_no_recipient());
+        let shards = imported.map_or(ShardSet::NONE, |imported| imported.shards);
         let delivery = self.deliver(stages.token, wants_responders && !is_imported, message);
         if is_client && !is_imported && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
         }
         self.finish_ingest(sender, shards | delivery.shards);
+        imported.is_some()
     }
 
     /// Delivers a message from a route or gateway.

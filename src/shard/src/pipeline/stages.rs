@@ -55,7 +55,7 @@ impl Stages {
 
     /// Whether the client may need a reply to each message (`+OK`, or a pedantic error), so that no
     /// message may take the fast path.
-    pub(crate) const fn responds(&self) -> bool {
+    pub(super) const fn responds(&self) -> bool {
         self.is_verbose || self.is_pedantic
     }
 

@@ -42,19 +42,29 @@ struct Request<'a> {
 
 impl Pipeline<'_> {
     /// Forwards a message to the JetStream API or to the services that its account imports.
+    /// Returns `None` only if neither can apply to its subject.
     #[inline(never)]
     pub(crate) fn import(
         &mut self,
         slot: ConnSlot,
         wants_responders: bool,
         message: &Message<'_>,
-    ) -> Delivery {
+    ) -> Option<Delivery> {
         // JetStream's subjects begin with `$`, and need no configured import.
         let may_match = message.subject.starts_with(b"$")
             || ImportRules::of(&self.cx.options).imports_service(message.account, message.subject);
+        may_match.then(|| self.import_matching(slot, wants_responders, message))
+    }
+
+    fn import_matching(
+        &mut self,
+        slot: ConnSlot,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Delivery {
         // A redirected message is a second copy, meant only for a queue group. The service has
         // already got the first copy.
-        if !may_match || message.origin.is_redirected() {
+        if message.origin.is_redirected() {
             return Delivery::default();
         }
         let serves_api = self.services.jetstream_host.serves_api();
@@ -87,11 +97,6 @@ impl Pipeline<'_> {
     }
 
     fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
-        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
-            // A connection caches the recipients of its last subject. A further publish that used
-            // the cache would go straight to them, and skip this forwarding.
-            publisher.invalidate_publish_cache();
-        }
         let subject = message.subject;
         self.trace_recorder().record_trace_step(message.traced, |cx| {
             cx.service_event(AccountId::SYSTEM, subject, subject)
@@ -280,12 +285,6 @@ impl Pipeline<'_> {
                 let traced = if service.allow_trace { hop.traced } else { None };
                 chain.follow(Hop { account: exporter, subject: wanted, traced });
             }
-        }
-        if chain.has_matched()
-            && let Some(publisher) = slot.and_then(|slot| self.conns.sessions.publisher_mut(slot))
-        {
-            // As in `forward_to_jetstream`: a publish that used the cache would skip the imports.
-            publisher.invalidate_publish_cache();
         }
         if slot.is_some() {
             self.flow.backpressure.note_shards(all.shards);

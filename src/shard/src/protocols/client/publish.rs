@@ -10,9 +10,8 @@
 
 use std::sync::Arc;
 
-use ringmesh_auth::permissions::namespace;
 use ringmesh_base::ids::ConnSlot;
-use ringmesh_conn::{Disconnect, Policy, Sender};
+use ringmesh_conn::{Disconnect, Ingested, Policy, Sender};
 use ringmesh_proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
 use ringmesh_proto::encode::CRLF;
 use ringmesh_ring::Block;
@@ -44,8 +43,6 @@ impl ClientDriver<'_> {
         bytes: &'a [u8],
     ) -> Result<usize, Disconnect> {
         let Some(publisher) = self.publisher(slot) else { return Ok(0) };
-        // The fast path sends no `+OK` or pedantic error, and does not check the rate limit.
-        let may_cache = !publisher.stages.responds() && !publisher.is_rate_limited;
         let account = publisher.stages.sender.account;
         let mut previous_line: &[u8] = &[];
         let mut used = 0;
@@ -66,18 +63,13 @@ impl ClientDriver<'_> {
                 self.conns.tracer(self.cx).line(slot, line);
             }
             self.conns.check_payload_end(self.cx, slot, line_len + size, &rest[size..])?;
-            // A line that repeats may qualify for the fast path, unless the message has headers, or
-            // the subject may have a prefix, such as `_GR_.`, that the permission check must look
-            // behind.
-            //
-            // Cache the line before the pipeline runs, not after: a stage that must see every such
-            // message, such as a mapping, removes the line from the cache.
+            let ingested = self.publish_message(&publisher, &publish, body, None);
+            // The fast path skips every stage but delivery, and does not check the rate limit.
             let is_cached = line == previous_line
-                && may_cache
-                && publish.header_len.is_none()
-                && !namespace::may_have_prefix(publish.subject)
+                && matches!(ingested, Ingested::Published { is_plain: true, .. })
+                && !publisher.is_rate_limited
+                && self.authorizer().may_keep_publishing(slot, publish.subject)
                 && self.conns.cache_line(self.cx, slot, line, publish.size, Some(account));
-            self.publish_message(&publisher, &publish, body, None);
             previous_line = line;
             used += line_len + len;
             if is_cached
@@ -116,7 +108,7 @@ impl ClientDriver<'_> {
         publish: &Publish<'_>,
         body: &[u8],
         block: Option<&Arc<Block>>,
-    ) {
+    ) -> Ingested {
         let Sender { slot, account, policy } = publisher.stages.sender;
         let Publish { subject, reply, header_len, size } = *publish;
         if self.cx.options.trace.is_some() {
@@ -134,7 +126,7 @@ impl ClientDriver<'_> {
             principal: policy.principal,
             traced: None,
         };
-        self.pipeline().ingest_with(&publisher.stages, &message);
+        self.pipeline().ingest_with(&publisher.stages, &message)
     }
 
     /// Publishes a large message whose payload was assembled from several reads.

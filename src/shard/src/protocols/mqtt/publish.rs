@@ -148,7 +148,7 @@ impl MqttDriver<'_> {
         };
         let outcome = self.pipeline().ingest(slot, Policy::CLIENT, &message);
         self.services.mqtt.body = body;
-        let Ingested::Published { mapped } = outcome else { return false };
+        let Ingested::Published { mapped, .. } = outcome else { return false };
         let mapped = mapped.as_ref().map(|subject| String::from_utf8_lossy(subject));
         let subject = mapped.as_deref().unwrap_or(named);
         if is_birth(subject, packet.payload) {
