@@ -540,6 +540,7 @@ impl Closer<'_> {
                 self.telemetry.accounts.of(subscription.account).subscriptions -= 1;
                 self.subscriptions().announce(key, -1);
                 self.subscriptions().unsubscribe_shadows(id);
+                self.subscriptions().withdraw_limit(id);
             }
         }
         // End the pull requests to other accounts whose inbox has just lost its last subscriber.

@@ -180,7 +180,7 @@ impl MailboxDriver<'_> {
     }
 
     /// Redirects a message for each queue group that it names and that no longer has a member here.
-    /// Returns whether the message was redirected.
+    /// Returns whether the message was redirected, or given to the member that has left.
     ///
     /// Mailboxes are FIFO, so the target shard learns that our member has left before it gets the
     /// message, and does not send the message straight back.
@@ -206,6 +206,12 @@ impl MailboxDriver<'_> {
         for group in names(groups).chain(names(route_groups)) {
             // A member here has taken the message.
             if outcome.is_served(group) {
+                continue;
+            }
+            if names(groups).any(|name| name == group)
+                && self.pipeline().deliver_to_departed(&message, group)
+            {
+                redirected = true;
                 continue;
             }
             let target = self.redirect_group(batched, group);
@@ -355,6 +361,13 @@ impl Engine {
             ShardMessage::PeerInterest { side, key, change } => {
                 self.flow.budget.spend_change();
                 self.subscriptions().on_peer_interest(from, &side, &key, change);
+            }
+            ShardMessage::LimitedMember { key, change } => {
+                self.flow.budget.spend_change();
+                self.routing.router.departures.count_limited(from, key.key(), change);
+            }
+            ShardMessage::HasNatsServer(has_any) => {
+                self.routing.router.departures.set_foreign_shard(from, has_any);
             }
             ShardMessage::Peer(slot, peer) => {
                 self.routing.router.directory.set(self.cx.mail.shard, (from, slot), peer);

@@ -22,7 +22,7 @@ mod monitoring;
 #[cfg(feature = "mqtt")]
 mod mqtt;
 mod network;
-mod queues;
+pub(crate) mod queues;
 mod reconnect;
 #[cfg(feature = "jetstream")]
 mod rollout;

@@ -1,7 +1,7 @@
 //! Queue groups span the cluster.
 
-use ringmesh_test_support::client::{await_interest_all, encode_pub};
-use ringmesh_test_support::{Client, Plan, on_each_layout};
+use ringmesh_test_support::client::{await_interest, await_interest_all, encode_pub};
+use ringmesh_test_support::{Client, Kind, Layout, Plan, on_each_layout};
 
 /// Each client's queue delivery count, once all messages have arrived.
 fn counts(clients: &mut [Client]) -> Vec<usize> {
@@ -134,4 +134,50 @@ fn message_for_a_departed_member_is_redirected() {
         assert_eq!(counts(&mut clients), [0, 0, 0]);
         assert!(taken < MESSAGES / 2 + 1000, "the member left too late for this test: {taken}");
     });
+}
+
+#[test]
+fn member_that_leaves_beside_a_nats_server_causes_no_loss_and_no_duplicate() {
+    let layout = Layout(vec![Kind::Ringmesh { shards: 4 }, Kind::NatsServer]);
+    let cluster = Plan::new(&layout).start();
+    check_members_that_leave(|| cluster.client(0), cluster.client(1));
+}
+
+/// Members on each shard of a server leave during a burst, at a limit and by UNSUB. `stayer` is a
+/// client of a nats-server, and becomes both the last member and a plain subscriber.
+pub(crate) fn check_members_that_leave(connect: impl Fn() -> Client, mut stayer: Client) {
+    const JOBS: usize = 2000;
+    let plain = stayer.subscribe("work");
+    stayer.queue_subscribe("work", "group");
+    let mut publisher = connect();
+    await_interest(&mut publisher, &mut stayer);
+    let burst: Vec<u8> =
+        (0..JOBS).flat_map(|job| encode_pub("work", "", job.to_string().as_bytes())).collect();
+    let mut leavers: Vec<Client> = (0..4).map(|_| connect()).collect();
+    for has_limit in [true, false] {
+        for leaver in &mut leavers {
+            let sid = leaver.queue_subscribe("work", "group");
+            if has_limit {
+                leaver.unsubscribe_after(sid, 1);
+            }
+            leaver.flush();
+            publisher.send(&burst);
+            let mut jobs = Vec::new();
+            if !has_limit {
+                jobs.push(leaver.message());
+                leaver.unsubscribe(sid);
+            }
+            publisher.flush();
+            leaver.unsubscribe(sid);
+            leaver.flush();
+            jobs.extend(leaver.take_all());
+            assert!(!has_limit || jobs.len() <= 1, "the limit is exceeded");
+            await_interest(&mut publisher, &mut stayer);
+            let (copies, rest): (Vec<_>, Vec<_>) =
+                stayer.take_all().into_iter().partition(|message| message.sid == plain);
+            let numbers = copies.iter().map(|copy| copy.text().parse::<usize>().unwrap());
+            assert!(numbers.eq(0..JOBS), "{} copies, limit: {has_limit}", copies.len());
+            assert_eq!(jobs.len() + rest.len(), JOBS, "limit: {has_limit}");
+        }
+    }
 }

@@ -167,6 +167,12 @@ fn queue_delivery_is_exactly_once_and_prefers_local_members(kind: Kind) {
     }
 }
 
+#[test]
+fn member_that_leaves_beside_a_nats_server_causes_no_loss_and_no_duplicate() {
+    let [a, b] = two([Kind::Ringmesh { shards: 4 }, Kind::NatsServer], "");
+    crate::cluster::queues::check_members_that_leave(|| a.client(), b.client());
+}
+
 fn a_large_message_crosses(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, "");

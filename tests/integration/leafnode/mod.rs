@@ -72,6 +72,13 @@ fn unsupported_options_are_rejected_with_their_location() {
 
 /// The name is embedded in route operations within the hub's cluster.
 #[test]
+fn member_that_leaves_beside_a_nats_server_causes_no_loss_and_no_duplicate() {
+    let hub = Hub::start(Kind::Ringmesh { shards: 4 }, "", "");
+    let leaf = hub.leaf("", "");
+    crate::cluster::queues::check_members_that_leave(|| hub.client(), leaf.client());
+}
+
+#[test]
 fn cluster_name_cannot_inject_protocol_lines() {
     let hub = Hub::start(Kind::Ringmesh { shards: 1 }, "", "");
     for name in ["A B", "A\\r\\nPING", "A\\tB", "A\\u0000"] {

@@ -46,19 +46,13 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
     }
 }
 
-/// Leaf nodes that do not know the mark of a redirected message behave like nats-server. A job is
-/// then lost if its only remaining members are behind such a link, together with a plain
-/// subscriber.
+/// Leaf nodes that do not know the mark of a redirected message behave like nats-server.
 #[test]
-fn leaf_nodes_without_the_mark_get_no_duplicates() {
+fn leaf_nodes_without_the_mark_get_no_duplicates_and_lose_nothing() {
     let sites = [Site { shards: vec![3], hub: None }, Site { shards: vec![3], hub: Some(0) }];
     let faults: Vec<_> =
         (0..4).flat_map(|seed| play(Network::start(seed, &sites, false))).collect();
-    // The losses show that the workload causes such redirections.
-    assert!(
-        !faults.is_empty() && faults.iter().all(|(fault, _)| *fault == Fault::Lost),
-        "{faults:#?}"
-    );
+    assert!(faults.is_empty(), "{faults:#?}");
 }
 
 fn play(mut network: Network) -> Vec<(Fault, String)> {

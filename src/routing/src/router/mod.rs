@@ -20,6 +20,7 @@
 mod adapter;
 mod balanced;
 mod cached_publish;
+mod departures;
 mod directory;
 pub mod fence;
 mod forward;
@@ -64,6 +65,7 @@ use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
 
 pub use adapter::{Adapter, Outlet};
 pub use cached_publish::{CachedPublish, Recipient};
+pub use departures::Departures;
 pub use directory::{Directory, Peer};
 pub use interest::{AsKey, InterestKey, WeightedInterest};
 pub use internal::{InternalId, JetStreamSubscription};
@@ -482,6 +484,8 @@ pub struct Router {
     refused: Vec<Chosen>,
     /// The links that must not get the current message, if it is redirected. See `note_served`.
     served_links: Vec<ConnSlot>,
+    /// Queue members that leave beside a nats-server.
+    pub departures: Departures,
     /// A buffer for repeated messages that are copied to several recipients.
     scratch: Vec<u8>,
     /// Whether the sublists cache their matches.
@@ -523,6 +527,7 @@ impl Router {
             balancer: Balancer::new(seed),
             refused: Vec::new(),
             served_links: Vec::new(),
+            departures: Departures::default(),
             scratch: Vec::new(),
             is_cached: true,
         };

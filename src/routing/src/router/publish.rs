@@ -83,14 +83,8 @@ impl Router {
             (matches, groups) = sublist.search(message.subject);
         }
 
-        let mut publication = Publication {
-            scope: self.scope(message),
-            router: self,
-            links,
-            outcome: &mut outcome,
-            request,
-            is_checked: false,
-        };
+        let mut publication = Publication::new(self, links, &mut outcome, message);
+        publication.request = request;
         let mut matching = work::MESSAGE + matches.work;
         // A message is redirected when the queue group member for which it was meant has left.
         // Plain subscribers have already got it, so it is only for the queue groups that it names.
@@ -105,7 +99,7 @@ impl Router {
                 // Draw a number even for a group that will turn out not to be eligible, so that
                 // later choices do not depend on which groups were.
                 let random = publication.router.random.u64(..);
-                publication.publish_to_one(groups, queue, message, random);
+                publication.publish_to_one((matches, groups), queue, message, random);
             }
         }
         publication.publish_to_servers(message);
@@ -146,14 +140,7 @@ impl Router {
             outcome.groups.push((target, queue.name.clone()));
         }
         let client = groups.members(queue).find(|member| owner(member) == Owner::Client(slot));
-        let mut publication = Publication {
-            scope,
-            router: self,
-            links,
-            outcome: &mut outcome,
-            request: None,
-            is_checked: false,
-        };
+        let mut publication = Publication::new(self, links, &mut outcome, message);
         if let Some(member) = client {
             publication.publish_to_client(member.id, slot, message, false);
         }
@@ -202,7 +189,18 @@ impl Router {
     }
 }
 
-impl Publication<'_> {
+impl<'a> Publication<'a> {
+    #[inline(always)]
+    pub(super) fn new(
+        router: &'a mut Router,
+        links: &'a mut LinkTable,
+        outcome: &'a mut Outcome,
+        message: &Message<'_>,
+    ) -> Self {
+        let scope = router.scope(message);
+        Self { router, links, scope, outcome, request: None, is_checked: false }
+    }
+
     pub(super) fn owner(&self, member: Member) -> Option<Owner> {
         self.router.subscriptions.get(member.id.index()).map(|subscription| subscription.owner)
     }

@@ -27,7 +27,7 @@ use super::publish::Publication;
 use super::{InternalId, Message, Origin, RemoteTarget, Router, fence, is_named};
 use crate::balance::{MemberKey, Request, Verdict};
 use crate::outbound::{Link, LinkTable};
-use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
+use crate::sublist::{Chosen, Eligible, Groups, Importer, Matches, Member, Owner, QueueMatch};
 
 /// How many slow or unauthorized members are tried before a message is dropped. The draws are
 /// random, so even if only one member in 50 can take it, one message in a billion is dropped.
@@ -47,6 +47,8 @@ struct Allowed {
     routes: bool,
     /// Servers behind routes of other shards.
     shard_routes: bool,
+    /// Shards whose members may all have an [auto-unsubscribe limit](super::departures).
+    limited: bool,
     /// The tier that is being tried.
     rank: Rank,
 }
@@ -156,7 +158,7 @@ impl Allowed {
                 (is_named(groups, name), false, leaves && is_named(route_groups, name), false)
             }
         };
-        Self { here, shards, routes, shard_routes, rank: Rank::Clients }
+        Self { here, shards, routes, shard_routes, limited: true, rank: Rank::Clients }
     }
 
     /// Whether no member is eligible, because the message names other groups.
@@ -169,7 +171,7 @@ impl Publication<'_> {
     /// Delivers to one member of a group.
     pub(super) fn publish_to_one(
         &mut self,
-        groups: &mut Groups,
+        (matches, groups): (&Matches, &mut Groups),
         queue: &QueueMatch,
         message: &Message<'_>,
         random: u64,
@@ -178,15 +180,14 @@ impl Publication<'_> {
         if allowed.none() {
             return;
         }
-        let leafs = Allowed { rank: Rank::Leafs, ..allowed };
-        let server = Allowed { rank: Rank::Server, ..allowed };
-        // Try the tiers in order, beginning with this server for the JetStream API's own groups.
-        // `allowed` itself has the tier `Rank::Clients`.
-        let is_api = *queue.name == *RESERVED_QUEUE || *queue.name == *API_QUEUE;
-        let taken = is_api.then(|| self.draw(groups, queue, message, server, random)).flatten();
-        let taken = taken.or_else(|| self.draw(groups, queue, message, allowed, random));
-        let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
-        let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
+        let departures = &self.router.departures;
+        let avoids_limited = departures.has_limited()
+            && departures.bars_redirect((matches, groups), queue, |member| self.owner(member));
+        let unlimited = Allowed { limited: false, ..allowed };
+        let taken = avoids_limited
+            .then(|| self.draw_in_tiers(groups, queue, message, unlimited, random))
+            .flatten();
+        let taken = taken.or_else(|| self.draw_in_tiers(groups, queue, message, allowed, random));
         let taken = taken.or_else(|| self.draw_last(groups, queue, message, allowed, random));
         let Some(selected) = taken else { return };
         // Record that the group has found a member. If another shard or server sent the message for
@@ -197,6 +198,27 @@ impl Publication<'_> {
         if let Selected::Remote(target) = selected {
             self.outcome.groups.push((target, queue.name.clone()));
         }
+    }
+
+    /// Finds a member in the first tier that has one, other than behind a suspected link.
+    #[inline]
+    fn draw_in_tiers(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        allowed: Allowed,
+        random: u64,
+    ) -> Option<Selected> {
+        let leafs = Allowed { rank: Rank::Leafs, ..allowed };
+        let server = Allowed { rank: Rank::Server, ..allowed };
+        // Begin with this server for the JetStream API's own groups. `allowed` itself has the tier
+        // `Rank::Clients`.
+        let is_api = *queue.name == *RESERVED_QUEUE || *queue.name == *API_QUEUE;
+        let taken = is_api.then(|| self.draw(groups, queue, message, server, random)).flatten();
+        let taken = taken.or_else(|| self.draw(groups, queue, message, allowed, random));
+        let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
+        taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random))
     }
 
     /// Finds a member if all the eligible members are behind links that are suspected.
@@ -423,6 +445,11 @@ impl Publication<'_> {
                 let shadow = (member.id, slot);
                 let group = Some(&*queue.name);
                 allowed.here && self.rename_for_leaf(shadow, message, group).is_some()
+            }
+            Owner::Shard(shard) if !allowed.limited => {
+                let departures = &self.router.departures;
+                allowed.shards
+                    && !departures.is_limited((shard, member), message.account, &queue.name)
             }
             Owner::Shard(_) | Owner::ShardLeafs(..) | Owner::ShardGateway(..) => allowed.shards,
             Owner::ShardRoutes(_) | Owner::ShardRouteLeafs(..) => allowed.shard_routes,

@@ -6,7 +6,8 @@
 //!
 //! Invariant: a redirected message is for its queue group only, wherever it goes from here.
 //! Subscribers outside the group have already had their copy; see [`Plain::Served`]. A nats-server
-//! cannot be told so. If it has such subscribers, it does not get the message again.
+//! cannot be told so. If it has such subscribers, it does not get the message again, and
+//! [`departures`](super::departures) keeps the message from being lost.
 
 use ringmesh_base::ids::{ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;
@@ -166,6 +167,6 @@ fn served_links(
 }
 
 /// The link of this shard behind which a subscriber is, in whichever account.
-const fn link_to(owner: Owner) -> Option<ConnSlot> {
+pub(super) const fn link_to(owner: Owner) -> Option<ConnSlot> {
     if let Owner::Import(Importer::Leaf(slot, _)) = owner { Some(slot) } else { owner.link() }
 }

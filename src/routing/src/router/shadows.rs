@@ -71,7 +71,22 @@ pub(super) struct ImportingLeaf {
     pub(super) has_plain: bool,
 }
 
+/// Whether a message passes through stream imports. A reply subject under `_R_.` marks a request
+/// that has entered the exporting account through a service import, and goes no further.
+pub(super) fn may_be_imported(message: &Message<'_>) -> bool {
+    !message.reply.is_some_and(|reply| reply.starts_with(b"_R_."))
+}
+
 impl Shadows {
+    /// The shadows of a subscription, with their imports.
+    pub(super) fn imports_of(
+        &self,
+        of: SubscriptionId,
+    ) -> impl Iterator<Item = (SubscriptionId, &Arc<StreamImport>)> {
+        let ids = self.of.get(&of).into_iter().flatten();
+        ids.filter_map(|id| Some((*id, &self.by_id.get(id)?.import)))
+    }
+
     /// Looks up the shadow `id`, and translates the message's subject into the importing account.
     /// Returns `None` if the message is not imported.
     fn rename(
@@ -80,9 +95,7 @@ impl Shadows {
         id: SubscriptionId,
         message: &Message<'_>,
     ) -> Option<(&Shadow, SubjectBuf)> {
-        // A reply subject under `_R_.` marks a request that has entered the exporting account
-        // through a service import. Such a request is not passed on through stream imports.
-        if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
+        if !may_be_imported(message) {
             return None;
         }
         let shadow = self.by_id.get(&id)?;

@@ -127,7 +127,7 @@ impl Owner {
 }
 
 /// One subscription.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Subscription {
     /// The subscription's owner.
     pub owner: Owner,

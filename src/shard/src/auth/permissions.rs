@@ -83,6 +83,7 @@ impl LoginDriver<'_> {
             // The cached control line was authorized under the old permissions.
             client.publisher.invalidate_publish_cache();
         }
+        self.routing.router.departures.forget_client(slot);
         let guard = |permissions| {
             let options = &self.cx.options;
             let memory =

@@ -33,7 +33,7 @@ use ringmesh_ring::{Block, Token};
 use ringmesh_routing::mailbox::{GroupLists, Run};
 use ringmesh_routing::router::fence::Fencing;
 use ringmesh_routing::router::repeat::{PublishTemplate, Repeated};
-use ringmesh_routing::router::{CachedPublish, Delivery, Message, Origin, Outcome, names};
+use ringmesh_routing::router::{CachedPublish, Delivery, Message, Origin, Outcome, Router, names};
 
 use crate::drivers::{Pipeline, Recorder};
 use crate::imports::latency::is_tracked;
@@ -269,6 +269,22 @@ impl Pipeline<'_> {
             }
         }
         shards
+    }
+
+    /// Gives another shard's message to the member of `group` that has just unsubscribed, if a
+    /// redirect could lose it. Returns whether it did.
+    pub(crate) fn deliver_to_departed(&mut self, message: &Message<'_>, group: &Name) -> bool {
+        if !message.principal.may_address(message.account, message.subject) {
+            return false;
+        }
+        let (sessions, links) = (&self.conns.sessions, &mut self.conns.links);
+        let is_reused = |router: &Router, slot: ConnSlot, sid: &[u8]| {
+            sessions.get(slot).is_none_or(|it| it.sids.find(&router.subscriptions, sid).is_some())
+        };
+        let delivery = self.routing.router.publish_to_departed(links, message, group, is_reused);
+        let Some(delivery) = delivery else { return false };
+        self.recorder().count_out(message.account, delivery.local.into(), delivery.local_bytes);
+        true
     }
 
     /// Delivers a message to matching clients, servers, shards and internal subscribers. With

@@ -50,6 +50,7 @@ impl Subscriptions<'_> {
         self.telemetry.accounts.of(subscription.account).subscriptions -= 1;
         self.announce_client(slot, subscription.key(), -1);
         self.unsubscribe_shadows(id);
+        self.withdraw_limit(id);
         // If this was the inbox of a JetStream pull request that went through an import, end that
         // request.
         self.end_abandoned_pulls(subscription.key());

@@ -11,6 +11,7 @@
 //! are queued for every local recipient.
 
 pub(super) mod cluster_barrier;
+mod departures;
 pub(super) mod fences;
 pub(super) mod interest;
 pub(super) mod local;

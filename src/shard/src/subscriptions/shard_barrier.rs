@@ -27,6 +27,9 @@ use crate::drivers::BarrierDriver;
 /// which marks the barriers that JetStream waits for.
 pub(crate) const JETSTREAM_BARRIER: u32 = u32::MAX - 1;
 
+/// The token index of the barriers behind the UNSUB of a queue member.
+pub(super) const DEPARTURE_BARRIER: u32 = u32::MAX - 2;
+
 /// The token index of relayed barriers, which no connection has.
 const RELAY: u32 = u32::MAX;
 
@@ -105,6 +108,7 @@ impl BarrierDriver<'_> {
     pub(crate) fn acknowledge_barrier(&mut self, from: ShardId, token: Token) -> Option<ConnSlot> {
         match token.index {
             JETSTREAM_BARRIER => self.services.jetstream_host.on_barrier_passed(token.generation),
+            DEPARTURE_BARRIER => self.routing.router.departures.acknowledge(from, token.generation),
             RELAY => {
                 let (waiter, token) = self.routing.relays.acknowledge(from, token)?;
                 self.cx.mail.post(waiter, ShardMessage::BarrierDone(token));

@@ -84,6 +84,7 @@ impl Closer<'_> {
         ids: IntoSlots<SubscriptionId>,
         session: EndedSession,
     ) {
+        self.subscriptions().set_foreign_link(slot, false);
         let mut teardown = Teardown { slot, ids, session };
         self.remove_some(&mut teardown, self.flow.budget.changes());
         // Unacknowledged deliveries are not reported here. `continue_teardowns` reports them in the

@@ -74,17 +74,8 @@ impl ClientDriver<'_> {
         let now = self.cx.now;
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.publisher.active_at = now;
-        let account = client.account;
         if let Some(id) = self.subscriptions().find_subscription(slot, sid) {
-            let subscription = &mut self.routing.router.subscriptions[id.index()];
-            if max > subscription.delivered {
-                subscription.max = max;
-                // The fast path does not check auto-unsubscribe limits. Invalidate the cached
-                // recipients, so that messages for this subscription take the ordinary path.
-                self.routing.router.invalidate(account);
-            } else {
-                self.subscriptions().end_subscription(slot, id);
-            }
+            self.subscriptions().unsubscribe_client(slot, id, max);
         }
         self.responder().acknowledge(slot);
     }

@@ -58,6 +58,7 @@ impl GatewayDriver<'_> {
 
     /// Stores an outbound gateway's interest in the router, and tells the other shards.
     fn set_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, is_subscribed: bool) {
+        self.subscriptions().note_peer(slot);
         let Some(gateway) = known_gateway_mut(&mut self.conns.sessions, slot) else { return };
         let before =
             self.routing.router.set_interest(Owner::Gateway(slot), key, is_subscribed.into());

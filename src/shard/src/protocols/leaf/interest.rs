@@ -97,6 +97,7 @@ impl LeafDriver<'_> {
     fn set_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
         let leaf = self.conns.sessions.known(slot).and_then(|session| session.state.leaf());
         let Some(cluster) = leaf.map(|leaf| leaf.cluster) else { return };
+        self.subscriptions().note_peer(slot);
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);
         self.subscriptions().detect_resolver(slot, key, before, weight);
         // The subject may have been the inbox of a pull request to another account's consumer.

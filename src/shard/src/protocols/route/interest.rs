@@ -25,6 +25,7 @@ use crate::telemetry::protocol_trace::{LinkTracer, Tracer};
 impl RouteDriver<'_> {
     /// Handles `RS+`, `RS-`, `LS+` or `LS-` from a route.
     pub(super) fn on_interest(&mut self, slot: ConnSlot, interest: &Interest<'_>) {
+        self.subscriptions().note_peer(slot);
         let account = account_of(self.cx, self.conns, slot, interest.account);
         let Some(route) = self.conns.sessions.known_route_mut(slot) else { return };
         route.publisher.active_at = self.cx.now;

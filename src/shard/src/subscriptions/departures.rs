@@ -1,0 +1,62 @@
+//! UNSUB, and what the other shards must know so that a queue member that leaves loses them no
+//! message. [`Departures`](ringmesh_routing::router::Departures) has the rules.
+
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_ring::Token;
+use ringmesh_routing::mailbox::ShardMessage;
+use ringmesh_routing::sublist::SharedKey;
+
+use super::shard_barrier::DEPARTURE_BARRIER;
+use crate::drivers::Subscriptions;
+
+impl Subscriptions<'_> {
+    /// Ends a subscription at its client's request, once it has had `max` messages in total.
+    pub(crate) fn unsubscribe_client(&mut self, slot: ConnSlot, id: SubscriptionId, max: u64) {
+        let router = &mut self.routing.router;
+        let others = self.cx.mail.others();
+        if max > router.subscriptions[id.index()].delivered {
+            let interest = router.limit(id, max);
+            if !interest.is_empty() {
+                self.post_limited(interest, 1);
+                self.conns.touch_shards(slot, others);
+            }
+            return;
+        }
+        // A client that names a limit, and has reached it, would discard further messages.
+        let conn = self.conns.links.token(slot);
+        let barrier = if max == 0 { router.depart(id, conn, others) } else { None };
+        self.end_subscription(slot, id);
+        if let Some(number) = barrier {
+            let token = Token::new(DEPARTURE_BARRIER, number);
+            self.cx.mail.post_all(others, || ShardMessage::Barrier { token, hops: 0 });
+        }
+    }
+
+    /// Tells the other shards if a subscription that has ended was a limited member.
+    pub(crate) fn withdraw_limit(&mut self, id: SubscriptionId) {
+        let interest = self.routing.router.departures.take_limited(id);
+        self.post_limited(interest, -1);
+    }
+
+    fn post_limited(&mut self, interest: Vec<SharedKey>, change: i32) {
+        for key in interest {
+            self.flow.backpressure.note_interest();
+            let message = || ShardMessage::LimitedMember { key: key.clone(), change };
+            self.cx.mail.post_all(self.cx.mail.others(), message);
+        }
+    }
+
+    /// Records whether a server that sends interest is a nats-server.
+    pub(crate) fn note_peer(&mut self, slot: ConnSlot) {
+        let is_foreign = self.conns.links.at(slot).is_some_and(|link| !link.kind.is_ringmesh());
+        self.set_foreign_link(slot, is_foreign);
+    }
+
+    /// Records whether a link leads to a nats-server, and tells the other shards of the first and
+    /// the last that does.
+    pub(crate) fn set_foreign_link(&mut self, slot: ConnSlot, is_foreign: bool) {
+        if let Some(has_any) = self.routing.router.departures.set_foreign_link(slot, is_foreign) {
+            self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::HasNatsServer(has_any));
+        }
+    }
+}
