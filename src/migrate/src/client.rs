@@ -30,7 +30,7 @@ use crate::wire::{self, Delivery, Operation};
 /// again.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-/// A link that carries less than this many bytes a second has only polls and heartbeats on it.
+/// A link that carries less than this many bytes a second has only polls on it.
 const BUSY_RATE: u128 = 8 << 10;
 /// The id of the subscription that receives the responses to all requests.
 const RESPONSES: u64 = 0;
@@ -43,6 +43,8 @@ pub(crate) struct Client {
     pub(crate) uplink: Budget,
     /// The last permissions violation that the server has reported.
     pub(crate) denial: RefCell<Option<String>>,
+    /// The bytes of the consumers' heartbeats, which show no progress.
+    heartbeat_bytes: Cell<usize>,
     /// Why the connection was last lost.
     loss: RefCell<String>,
     /// The start of the subjects of inboxes and responses.
@@ -73,6 +75,7 @@ impl Client {
             downlink: Budget::new(),
             uplink: Budget::new(),
             denial: RefCell::default(),
+            heartbeat_bytes: Cell::new(0),
             loss: RefCell::default(),
             inbox: format!("{inbox_prefix}.{name}"),
             output: RefCell::default(),
@@ -141,11 +144,15 @@ impl Client {
         let mut event = pin!(event);
         let carried = || self.downlink.carried() + self.uplink.carried();
         loop {
-            let before = carried();
+            let (before, heartbeats_before) = (carried(), self.heartbeat_bytes.get());
             if let Ok(value) = timeout(limit, &mut event).await {
                 return Some(value);
             }
-            if ((carried() - before) as u128) < BUSY_RATE * limit.as_millis() / 1000 {
+            // The heartbeats of five stalled consumers exceed `BUSY_RATE`, so each would wait for the
+            // others forever.
+            let heartbeats = self.heartbeat_bytes.get() - heartbeats_before;
+            let data = (carried() - before).saturating_sub(heartbeats);
+            if (data as u128) < BUSY_RATE * limit.as_millis() / 1000 {
                 return None;
             }
         }
@@ -232,6 +239,12 @@ impl Client {
     fn handle(&self, operation: Operation) -> Result<()> {
         match operation {
             Operation::Message(sid, message) => {
+                if message.reply.is_none()
+                    && message.status().is_some_and(|status| status.starts_with("100"))
+                {
+                    let bytes = message.subject.len() + message.headers.len();
+                    self.heartbeat_bytes.set(self.heartbeat_bytes.get() + bytes);
+                }
                 let token = message.subject.rsplit(|byte| *byte == b'.').next();
                 let id = if sid == RESPONSES { token.and_then(wire::number) } else { Some(sid) };
                 let receivers = self.receivers.borrow();
@@ -282,4 +295,45 @@ fn check_subject(subject: &str) -> Result<()> {
         return Err(Error::failed(format!("{subject:?} is not a valid subject")));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use ringmesh_transport::tls::TlsOptions;
+    use serde_json::json;
+    use tokio::net::TcpListener;
+    use tokio::task::{LocalSet, spawn_local};
+
+    use super::*;
+
+    /// Accepts a login, and then sends what six consumers do whose flow control is denied.
+    async fn send_heartbeats(listener: TcpListener) {
+        let headers = "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 2048\r\n\
+            Nats-Last-Stream: 2048\r\nNats-Consumer-Stalled: $JS.FC.ORDERS.8ZKkDqTn.abcd\r\n\r\n";
+        let len = headers.len();
+        let heartbeat =
+            format!("HMSG _INBOX.0123456789012345678901 1 {len} {len}\r\n{headers}\r\n");
+        let (mut socket, _) = listener.accept().await.unwrap();
+        socket.write_all(b"INFO {}\r\nPONG\r\n").await.unwrap();
+        while socket.write_all(heartbeat.repeat(6).as_bytes()).await.is_ok() {
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn heartbeats_do_not_prolong_a_wait() {
+        let test = async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let urls = vec![dial::parse_url(&listener.local_addr().unwrap().to_string()).unwrap()];
+            spawn_local(send_heartbeats(listener));
+            let tls = TlsOptions::new(PathBuf::new(), PathBuf::new(), None);
+            let dialer = Dialer { urls, secrets: json!({}), key: None, tls, tls_first: false };
+            let client = Client::connect(dialer, "_INBOX").await.unwrap();
+            let wait = client.wait(Duration::from_secs(1), std::future::pending::<()>());
+            assert_eq!(timeout(Duration::from_secs(20), wait).await, Ok(None));
+        };
+        LocalSet::new().run_until(test).await;
+    }
 }
