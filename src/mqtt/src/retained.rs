@@ -26,6 +26,8 @@ use crate::{Action, Env, Reply, Request, Session, Timer, subjects};
 
 /// The delay before the next read while the client is slow.
 const BACKOFF: Duration = Duration::from_millis(5);
+/// More than the messages that fit into one batch.
+const BATCH_IDS: usize = 2048;
 /// The configured user that published a retained message.
 const SOURCE_HEADER: &str = "Nmqtt-RSource";
 /// The server that accepted a retained message.
@@ -184,7 +186,10 @@ impl Session {
         if self.reads_retained || !matches!(self.phase, Phase::Open) {
             return;
         }
-        if is_slow && !self.scans.is_empty() {
+        // A socket holds more small messages than there are packet ids, and a retained message that
+        // finds no id is lost.
+        let lacks_ids = env.link.as_ref().is_some_and(|link| link.unused_ids() < BATCH_IDS);
+        if (is_slow || lacks_ids) && !self.scans.is_empty() {
             return env.push(Action::SetTimer { at: env.now + BACKOFF, timer: Timer::Retained });
         }
         self.request_retained(env, 0);

@@ -625,6 +625,24 @@ fn retained_scan_skips_reserved_topics_and_waits_for_a_slow_client() {
 }
 
 #[test]
+fn retained_scan_waits_for_packet_ids() {
+    let mut rig = Rig::open(CONNECT_WITH_WILL, &mut Registry::default());
+    rig.subscribe("+", Qos::AtLeastOnce);
+    rig.respond(SAVE, &json!({ "seq": 2 }));
+    rig.respond("CONSUMER.", &json!({}));
+    let ids: Vec<_> =
+        (0..65_000).map(|_| rig.link.number(None, Qos::AtLeastOnce).unwrap().0).collect();
+    rig.call(|session, env| session.read_retained(env, false));
+    assert!(rig.requests.is_empty());
+    assert!(matches!(rig.actions.pop(), Some(Action::SetTimer { timer: Timer::Retained, .. })));
+    for id in ids {
+        rig.link.on_puback(id);
+    }
+    rig.call(|session, env| session.read_retained(env, false));
+    rig.respond("STREAM.MSG.GET.$MQTT_rmsgs", &error(10037));
+}
+
+#[test]
 fn a_retained_message_of_nats_server_2_10_is_decoded() {
     let encode = |text: &str| BASE64.encode(text.as_bytes());
     let sourced = "NATS/1.0\r\nNats-Stream-Source: S 1 > >\r\n\r\n";

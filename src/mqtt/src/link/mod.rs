@@ -179,6 +179,11 @@ impl MqttLink {
         qos == Qos::ExactlyOnce && self.positions.is_stale(ack)
     }
 
+    /// How many more packets can be in flight.
+    pub(crate) fn unused_ids(&self) -> usize {
+        usize::from(IDS).saturating_sub(self.in_flight.len())
+    }
+
     /// The next unused id, if there is one. 0 is not a valid id.
     fn next_id(&mut self) -> Option<u16> {
         while self.in_flight.len() < IDS.into() {
