@@ -88,6 +88,7 @@ impl Compaction {
 impl SegmentList {
     /// Starts a job if one is worthwhile. It holds `permit` until it ends.
     pub(super) fn start_compaction(&mut self, permit: &Rc<()>) {
+        self.resume_excision();
         if self.compaction.is_running()
             || self.compaction.retry_at.is_some()
             // An excision erases a message by changing its segment's file in place. It and a

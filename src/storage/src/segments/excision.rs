@@ -34,6 +34,9 @@ pub(super) struct Excision {
     /// The excision waits for a part of the segment to be read from disk, and no compaction may
     /// start meanwhile.
     is_loading: bool,
+    /// An excision has ended, and the next waits until a compaction has had the chance to start.
+    /// A steady flow of erasures would otherwise keep compactions from ever running.
+    is_yielding: bool,
     retry_at: Option<Time>,
 }
 
@@ -78,15 +81,24 @@ impl SegmentList {
         // The excision has ended, its segment is gone, or it was waiting for a read. We decide
         // afresh below. Compaction could not start meanwhile, so it gets another chance too.
         if self.excision.is_busy() {
-            self.excision.running = None;
+            self.excision.is_yielding = self.excision.running.take().is_some();
             self.excision.is_loading = false;
             self.shared.request_compaction(self.id);
         }
-        if !self.is_erasing() || self.compaction.is_running() {
+        if !self.is_erasing() || self.compaction.is_running() || self.excision.is_yielding {
             return false;
         }
-        let candidate = self.segments.iter().position(|segment| self.needs_excision(segment));
-        let Some(index) = candidate else { return false };
+        // The oldest erasure goes first, or later ones in an earlier segment could starve it.
+        let candidate = (0..self.segments.len())
+            .filter(|index| self.needs_excision(&self.segments[*index]))
+            .min_by_key(|index| self.segments[*index].blocked_erasure());
+        let Some(index) = candidate else {
+            // The space for which an excision was waiting may be enough for a compaction instead.
+            if self.excision.retry_at.take().is_some() {
+                self.shared.request_compaction(self.id);
+            }
+            return false;
+        };
         if self.shared.is_due(&mut self.excision.retry_at)
             && let Err(miss) = self.replace_batches(index)
         {
@@ -94,6 +106,14 @@ impl SegmentList {
             self.excision.is_loading = true;
         }
         true
+    }
+
+    /// Called when a compaction has its chance to start. If none does, the next excision may.
+    pub(super) fn resume_excision(&mut self) {
+        self.excision.is_yielding = false;
+        if self.is_erasing() && !self.excision.is_busy() {
+            self.shared.schedule(self.id);
+        }
     }
 
     /// Whether an excision completes a segment's erasures, and not a compaction.

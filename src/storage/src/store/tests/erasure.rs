@@ -304,3 +304,75 @@ fn an_erasure_reaches_a_batch_that_a_follower_has_found_corrupt() {
     assert!(!copy.has_pending_erasure());
     assert_eq!(follower.find(&marker(10)), None);
 }
+
+/// Two sealed segments that are large enough for erasures in place, and a growing one.
+fn server_with_sealed_segments() -> (Server, Partition) {
+    let options = Options { segment_bytes: 1 << 20, ..Options::tiny("/store".into(), 1) };
+    let mut server = Server::with(options, 1);
+    let partition = server.create(A);
+    (1..=600).for_each(|seq| append(&partition, &marker(seq).repeat(20)));
+    assert!(server.commit(&partition));
+    server.wait(Duration::from_secs(1));
+    assert_eq!(server.files(".seg").len(), 3);
+    (server, partition)
+}
+
+#[test]
+fn erasures_in_place_do_not_starve_an_earlier_erasure() {
+    // One is erased in place, and the other by a compaction.
+    for seq in [450, 600] {
+        let (mut server, partition) = server_with_sealed_segments();
+        let (mut awaited, mut ops) = (None, Vec::new());
+        let mut erased = 1..200;
+        for turn in 0.. {
+            // The first segment always has another erasure, but too few for a compaction.
+            if turn % 4 == 0 {
+                let next = erased.next().unwrap_or_else(|| panic!("{seq} is never erased"));
+                assert!(partition.erase(next).is_some());
+                propose(&partition);
+            }
+            if turn == 9 {
+                assert!(partition.erase(seq).is_some());
+                awaited = Some(partition.erasure_mark());
+                propose(&partition);
+            }
+            server.now = server.now + STEP;
+            let store = &mut server.stores[0];
+            store.end_turn(server.now);
+            store.take_ops(server.now, &mut ops);
+            for (token, op) in ops.drain(..) {
+                let ringmesh_ring::Op::File(op) = op else { unreachable!() };
+                store.complete(token, ringmesh_ring::file::Disk::run(&server.disk, op));
+            }
+            store.take_ready();
+            partition.commit(partition.last_index());
+            if awaited.is_some_and(|mark| partition.is_erased(mark)) {
+                break;
+            }
+        }
+        assert_eq!(server.find(&marker(seq)), None, "{seq}");
+    }
+}
+
+#[test]
+fn an_erasure_that_has_found_no_space_completes_when_space_returns() {
+    let (mut server, partition) = server_with_sealed_segments();
+    (601..=800).for_each(|seq| append(&partition, &marker(seq).repeat(20)));
+    assert!(server.commit(&partition));
+    // Another program takes whatever the store frees.
+    let starve = |server: &mut Server| {
+        for _ in 0..300 {
+            server.disk.set_free_space(Some(30_000));
+            server.wait(Duration::from_millis(50));
+        }
+    };
+    starve(&mut server);
+    // This seals the segment, so it is rewritten if there is space.
+    assert!(partition.erase(599).is_some() && server.commit(&partition));
+    starve(&mut server);
+    assert!(partition.has_pending_erasure());
+    server.disk.set_free_space(None);
+    server.wait(Duration::from_secs(15));
+    assert!(!partition.has_pending_erasure());
+    assert_eq!(server.find(&marker(599)), None);
+}
