@@ -182,7 +182,11 @@ impl Durable {
         self.subjects.poll();
         // A rebuild collects index changes in memory, so it pauses while too many changes wait for
         // a checkpoint.
-        let has_more = !self.subject_store.is_congested() && self.rebuild_some();
+        let is_paused = self.subject_store.is_congested();
+        if is_paused && self.subjects.rebuild_from().is_some() {
+            self.subject_store.on_rebuild_paused(self.log.id());
+        }
+        let has_more = !is_paused && self.rebuild_some();
         // Background work, such as a compaction or a rebuild, changes the state without a log
         // entry, so nothing else adds the partition to the next checkpoint. While a checkpoint is
         // in progress we leave that for later: `poll` runs again when the checkpoint ends.

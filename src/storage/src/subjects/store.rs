@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use ringmesh_ring::Time;
 
@@ -62,7 +63,13 @@ struct Shared {
     is_copy_requested: Cell<bool>,
     /// The database could not be opened at startup.
     was_unreadable: bool,
+    /// The partitions whose rebuild has paused, and when to wake them.
+    paused: RefCell<BTreeSet<PartitionId>>,
+    wake_at: Cell<Option<Time>>,
 }
+
+/// How often a partition is woken while its rebuild pauses.
+const PAUSED_WAKE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The checkpoint that was begun last.
 struct InFlight {
@@ -112,6 +119,8 @@ impl SubjectStore {
             unclaimed: RefCell::new(unclaimed),
             in_flight: RefCell::default(),
             is_copy_requested: Cell::new(false),
+            paused: RefCell::default(),
+            wake_at: Cell::new(None),
         }))
     }
 
@@ -131,14 +140,27 @@ impl SubjectStore {
         DurableIndex { store: self.clone(), state: Rc::new(RefCell::new(state)) }
     }
 
-    /// Retries a read that could not be started.
+    /// Retries a read that could not be started, and wakes the partitions with a paused rebuild.
     pub(crate) fn poll(&self) {
-        self.0.loader.poll();
+        let loader = &self.0.loader;
+        loader.poll();
+        if self.0.wake_at.get().is_some_and(|at| at <= loader.io.now()) {
+            self.0.wake_at.set(None);
+            self.0.paused.take().into_iter().for_each(|partition| loader.wake(partition));
+        }
+    }
+
+    /// Notes that a partition's rebuild has paused. On a full disk that lasts until there is room,
+    /// and a reader that limits its wait can give up only if the partition is woken meanwhile.
+    pub(crate) fn on_rebuild_paused(&self, partition: PartitionId) {
+        self.0.paused.borrow_mut().insert(partition);
+        let at = self.0.loader.io.now() + PAUSED_WAKE_INTERVAL;
+        self.0.wake_at.update(|earlier| earlier.or(Some(at)));
     }
 
     /// When [`poll`](Self::poll) has work.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.0.loader.retry_at.get()
+        self.0.loader.retry_at.get().into_iter().chain(self.0.wake_at.get()).min()
     }
 
     /// Whether the overlays take half their budget.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{A, B, Server, append, apply, entries, propose};
-use crate::{Health, Options, PartitionId};
+use crate::{Health, Message, Options, PartitionId};
 
 #[test]
 fn a_partition_without_quorum_does_not_pin_the_wal() {
@@ -487,4 +487,42 @@ fn a_full_disk_gets_the_wal_files_of_an_applied_entry_back_in_the_next_pause() {
         follower.wait(Duration::from_millis(200));
     }
     assert_eq!(follower.store(A).stats().checkpoints, checkpoints + 2);
+}
+
+#[test]
+fn a_rebuild_that_waits_for_room_keeps_waking_the_readers_of_its_partition() {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    let mut random = fastrand::Rng::with_seed(1);
+    for seq in 1..=6000 {
+        let subject = format!("{:032x}", random.u128(..));
+        let (subject, header_len, expires, flags) = (subject.as_bytes(), 0, 0, 0);
+        partition.append(Message {
+            seq,
+            time: seq,
+            subject,
+            header_len,
+            expires,
+            flags,
+            body: b"",
+        });
+        assert!(seq % 100 != 0 || server.commit(&partition));
+    }
+    server.shut_down();
+    server.files(".idx").iter().for_each(|(path, _)| server.disk.damage(path, 3));
+    server.restart();
+    server.disk.set_free_space(Some(30_000));
+    server.wait(Duration::from_secs(10));
+    assert!(server.partition(A).is_rebuilding_index());
+    // A reader can give up its wait only when it is woken.
+    let mut wakes = 0;
+    for _ in 0..30 {
+        server.now = server.now + Duration::from_millis(100);
+        server.stores[0].end_turn(server.now);
+        wakes += server.stores[0].take_ready().len();
+    }
+    assert!((3..=15).contains(&wakes), "{wakes}");
+    server.disk.set_free_space(None);
+    server.wait(Duration::from_secs(10));
+    assert_eq!(server.partition(A).subject_count(), Ok(6000));
 }
