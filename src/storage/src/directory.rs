@@ -28,7 +28,7 @@ use ringmesh_ring::{Errno, Op};
 
 use crate::error::{Error, Result};
 use crate::frame::{Codec, FILE_HEADER, FileKind};
-use crate::io::{Access, Fs, Io, IoBound};
+use crate::io::{Fs, Io, IoBound};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
 use crate::{Options, PartitionId, completeness, conversion, segments};
@@ -237,8 +237,7 @@ impl Directory {
 
     fn create(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
-        // Only the file's name must be durable, and the first generation syncs its directory.
-        fs.create(&readme_path(root), Access::Cached)?.write(0, README.as_bytes())?;
+        fs.replace(&readme_path(root), README)?;
         // The caller may just have created the parent directories, so they must become durable too.
         for ancestor in root.ancestors().skip(1) {
             // Other errors concern a directory that has existed before, such as a directory that we
@@ -399,10 +398,7 @@ impl Directory {
         let header = FileKind::Layout.header(self.layout.generation);
         for shard in 0..self.layout.shards {
             let label = Label { shard, shards: self.layout.shards }.file_name();
-            // A label says everything with its name, so its contents need no sync.
-            let directory = self.shard_directory(shard);
-            fs.create(&directory.join(label), Access::Cached)?.write(0, &header)?;
-            fs.sync_directory(&directory)?;
+            fs.replace(&self.shard_directory(shard).join(label), header)?;
         }
         fs.replace(&self.options.directory.join(self.layout.file_name()), header)
     }
