@@ -191,13 +191,18 @@ class Links(Fixture):
             await self.store(name, 0, 0, **config)
         await self.store("ORDERS", 1, 10)
         await self.store("COPY", 0, 0, subjects=[], mirror={"name": "STREAMS"})
-        await self.store("AUDIT", 0, 0, subjects=["$JS.API.STREAM.INFO.*"], no_ack=True)
+        refused = ["COPY"]
+        # The first releases of 2.10 allow no stream on the subjects of the API.
+        if not OLDER:
+            await self.store("AUDIT", 0, 0, subjects=["$JS.API.STREAM.INFO.*"], no_ack=True)
+            refused.insert(0, "AUDIT")
         for line in [DRY_RUN, CUTOVER]:
             output = await self.tool(line, self.old, self.new, expect=1)
-            self.assertEqual(re.findall(r"cannot move: (\w+)", output), ["AUDIT", "COPY"])
+            self.assertEqual(re.findall(r"cannot move: (\w+)", output), refused)
         first = await ask(self.old.client, "STREAM.MSG.GET.STREAMS", {"seq": 1})
+        excluded = " ".join(f"--exclude {name}" for name in refused)
         for line in [DRY_RUN, COPY, CUTOVER]:
-            await self.tool(f"{line} --exclude AUDIT --exclude COPY", self.old, self.new)
+            await self.tool(f"{line} {excluded}", self.old, self.new)
         copied = await ask(self.new.client, "STREAM.MSG.GET.STREAMS", {"seq": 1})
         self.assertEqual(copied["message"], first["message"])
 

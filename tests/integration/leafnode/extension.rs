@@ -180,6 +180,8 @@ fn a_leaf_cluster_extends_its_hub_and_outlives_it() {
     leaves[2].restart();
     leaves[2].client().store("$KV.E.offline", 6, "");
     assert_eq!(messages(&leaves[0], "E"), 6);
+    // A request that is sent to the lost leader has an unknown outcome, and gets no response.
+    eventually("no leader", || leaves[0].monitor("/jsz")["meta_cluster"]["leader"].is_null());
     let refused = leaves[0].client().js("STREAM.CREATE.X", json!({ "name": "X" }));
     assert_eq!(refused["error"]["err_code"], 10008, "{refused}");
 
