@@ -37,11 +37,13 @@ pub struct Departures {
     /// This shard's limited members, with the interest under which they were announced.
     own_limited: BTreeMap<SubscriptionId, Vec<SharedKey>>,
     /// How many limited members other shards have, by the name of their group.
-    limited: BTreeMap<(ShardId, AccountId), BTreeMap<Box<[u8]>, u32>>,
+    limited: BTreeMap<(ShardId, AccountId), GroupCounts>,
     /// Members that have unsubscribed, by the number of their barrier.
     departed: BTreeMap<u32, Departed>,
     next_barrier: u32,
 }
+
+type GroupCounts = BTreeMap<Box<[u8]>, u32>;
 
 /// A member that has unsubscribed, and that other shards may still pick.
 struct Departed {

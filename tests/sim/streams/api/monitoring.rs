@@ -29,7 +29,7 @@ fn a_list_waits_for_the_subjects_to_be_counted_after_a_crash() {
     let mut last_seq = 0;
     for (count, rest) in [(10, 70 * SECOND), (2500, SECOND)] {
         for number in last_seq + 1..last_seq + count {
-            cluster.publish(APP, "nobody", &Message::new(&format!("s.{number}"), ""));
+            cluster.publish(APP, "nobody", &Message::new(format!("s.{number}"), ""));
         }
         last_seq += count;
         cluster.store(&format!("s.{last_seq}"), last_seq, "");
