@@ -43,11 +43,6 @@ pub fn dedicate(cpu: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the calling thread has a CPU to itself.
-pub(crate) fn is_dedicated() -> bool {
-    SHARED.get().is_some()
-}
-
 /// The CPUs on which the calling thread could run before it dedicated one to itself. io_uring's
 /// kernel workers run there. `None` if the thread has no dedicated CPU.
 pub(crate) fn shared() -> Option<libc::cpu_set_t> {

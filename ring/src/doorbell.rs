@@ -60,11 +60,6 @@ impl Doorbell {
             && self.shared.asleep.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether a wakeup is pending.
-    pub(crate) fn has_rung(&self) -> bool {
-        self.shared.rung.load(Ordering::Relaxed)
-    }
-
     /// Returns and clears the pending wakeup.
     #[must_use]
     pub(crate) fn take(&self) -> bool {

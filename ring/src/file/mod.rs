@@ -7,7 +7,6 @@
 //!
 //! Concurrent operations may complete in any order.
 
-mod affinity;
 mod blocking;
 mod pages;
 mod threads;

@@ -24,7 +24,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io, thread};
 
-use super::affinity::Affinity;
 use super::{FileOp, Queue};
 use crate::{FreePages, TRIM_INTERVAL, pacing, time_slice, trim_heap};
 
@@ -99,10 +98,10 @@ struct State {
 }
 
 /// The means to wake one thread.
+#[derive(Default)]
 struct Sleeper {
     is_woken: Mutex<bool>,
     changed: Condvar,
-    affinity: Mutex<Affinity>,
 }
 
 impl ThreadPool {
@@ -131,18 +130,19 @@ impl ThreadPool {
         self.0.rings.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Queues a task. With a `cpu`, it returns whether a thread on that CPU was woken for the task.
-    pub(super) fn submit(&self, strand: Strand, task: Task, cpu: Option<usize>) -> bool {
+    /// Queues a task.
+    pub(super) fn submit(&self, strand: Strand, task: Task) {
         let mut state = lock(&self.0.state);
         if let Some(waiting) = state.strands.get_mut(&strand) {
-            waiting.push_back(task);
-            return false;
+            return waiting.push_back(task);
         }
         state.strands.insert(strand, VecDeque::from([task]));
         state.ready[strand.class() as usize].push_back(strand);
-        let sleeper = if state.admits(strand.class()) { state.take_idle(cpu) } else { None };
+        let sleeper = if state.admits(strand.class()) { state.idle.pop() } else { None };
         drop(state);
-        sleeper.is_some_and(|sleeper| sleeper.wake_on(cpu))
+        if let Some(sleeper) = sleeper {
+            sleeper.wake();
+        }
     }
 }
 
@@ -227,12 +227,6 @@ impl State {
         Class::ALL.into_iter().filter(can_start).min_by_key(must_defer)
     }
 
-    /// Takes a sleeping thread, if possible one whose binding to a CPU, or lack of one, can stay.
-    fn take_idle(&mut self, cpu: Option<usize>) -> Option<Arc<Sleeper>> {
-        let fitting = self.idle.iter().rposition(|sleeper| lock(&sleeper.affinity).cpu() == cpu);
-        fitting.map(|at| self.idle.remove(at)).or_else(|| self.idle.pop())
-    }
-
     fn start_next(&mut self) -> Option<(Strand, Task)> {
         let class = self.next_class()? as usize;
         let strand = self.ready[class].pop_front()?;
@@ -254,16 +248,6 @@ impl State {
 }
 
 impl Sleeper {
-    /// Wakes the thread on `cpu`, or anywhere. Returns whether it is bound to a CPU.
-    fn wake_on(&self, cpu: Option<usize>) -> bool {
-        let mut affinity = lock(&self.affinity);
-        affinity.set(cpu);
-        let is_bound = cpu.is_some() && affinity.cpu() == cpu;
-        drop(affinity);
-        self.wake();
-        is_bound
-    }
-
     fn wake(&self) {
         *lock(&self.is_woken) = true;
         self.changed.notify_one();
@@ -290,29 +274,23 @@ impl Sleeper {
 
 /// The body of a thread.
 fn serve(shared: &Mutex<State>) {
-    let affinity = Mutex::new(Affinity::current());
-    let own = Arc::new(Sleeper { is_woken: Mutex::new(false), changed: Condvar::new(), affinity });
-    let (mut was_awaited, mut has_slept) = (false, false);
+    let own = Arc::new(Sleeper::default());
+    let mut was_awaited = false;
     let mut state = lock(shared);
     while !state.is_closed {
         let Some((strand, task)) = state.start_next() else {
             state.idle.push(Arc::clone(&own));
             drop(state);
             own.sleep();
-            has_slept = true;
             state = lock(shared);
             continue;
         };
         // The end of one task can make two tasks runnable: the next task of its strand, and a task
         // whose class was at its limit. This thread has taken one, so wake a helper for the other.
-        let helper = state.next_class().and_then(|_| state.take_idle(None));
+        let helper = state.next_class().and_then(|_| state.idle.pop());
         drop(state);
         if let Some(helper) = helper {
-            helper.wake_on(None);
-        }
-        // A ring lends its CPU only to the write for which it has woken this thread.
-        if !std::mem::take(&mut has_slept) || strand.kind != Kind::Writes {
-            lock(&own.affinity).set(None);
+            helper.wake();
         }
         // An acknowledgement waits for the log's writes and flushes, so they get the short slice of
         // a ring's thread. The thread keeps that slice while it sleeps, since the next write will
@@ -348,15 +326,13 @@ mod tests {
     use std::sync::{RwLock, mpsc};
     use std::time::Duration;
 
-    use rustix::thread::{sched_getaffinity, sched_getcpu};
-
     use super::*;
     use crate::file::Lane;
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn submit(pool: &ThreadPool, ring: u64, kind: Kind, work: impl FnOnce() + Send + 'static) {
-        pool.submit(Strand { ring, kind }, Box::new(work), None);
+        pool.submit(Strand { ring, kind }, Box::new(work));
     }
 
     #[test]
@@ -408,29 +384,6 @@ mod tests {
         }
         drop(closed);
         (0..5 * 20).for_each(|_| all_finished.recv_timeout(TIMEOUT).unwrap());
-    }
-
-    #[test]
-    fn only_a_write_runs_on_the_cpu_of_its_ring() {
-        let pool = ThreadPool::default();
-        pool.start(1).unwrap();
-        let (cpu, usual) = (sched_getcpu(), sched_getaffinity(None).unwrap().count());
-        let (sender, counts) = mpsc::channel();
-        let run = |kind, cpu| {
-            while lock(&pool.0.state).idle.len() < THREADS_FEW {
-                thread::yield_now();
-            }
-            let sender = sender.clone();
-            let work = move || sender.send(sched_getaffinity(None).unwrap().count()).unwrap();
-            let is_bound = pool.submit(Strand { ring: 0, kind }, Box::new(work), cpu);
-            (is_bound, counts.recv_timeout(TIMEOUT).unwrap())
-        };
-        for _ in 0..2 {
-            assert_eq!(run(Kind::Writes, Some(cpu)), (true, 1));
-            assert_eq!(run(Kind::Writes, None), (false, usual));
-            // The thread may find other work first when it wakes.
-            assert_eq!(run(Kind::Jobs(Queue::Long), Some(cpu)), (true, usual));
-        }
     }
 
     #[test]

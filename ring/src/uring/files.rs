@@ -80,16 +80,6 @@ impl Files {
         self.worker.begin_turn();
     }
 
-    /// See [`Worker::has_short_write`].
-    pub(super) const fn has_short_write(&self) -> bool {
-        self.worker.has_short_write()
-    }
-
-    /// See [`Worker::start_short_write`].
-    pub(super) fn start_short_write(&mut self, would_sleep: bool) {
-        self.worker.start_short_write(would_sleep);
-    }
-
     /// Appends the worker's completions.
     pub(super) fn take_from_worker(&mut self, done: &mut Vec<Completion>) {
         self.worker.take(done);
