@@ -188,12 +188,25 @@ impl SendLag {
         Self { recorded_from_ns, socket_full_at_ns: None, lags: Latencies::new(), held_back: 0 }
     }
 
+    fn was_held_back(&self, due_ns: u64) -> bool {
+        self.socket_full_at_ns.is_some_and(|full_at_ns| due_ns <= full_at_ns)
+    }
+
+    /// The time from which a message's latency counts. When a full socket has room again, all that
+    /// fell due meanwhile is sent at once. Counting from that send would hide the server's stall.
+    fn counts_from(&self, wait: Wait, due_ns: u64, sent_ns: u64) -> u64 {
+        match wait {
+            Wait::Sleep if !self.was_held_back(due_ns) => sent_ns,
+            Wait::Sleep | Wait::Spin => due_ns,
+        }
+    }
+
     #[inline]
     fn record(&mut self, due_ns: u64, sent_ns: u64) {
         if due_ns < self.recorded_from_ns {
             return;
         }
-        if self.socket_full_at_ns.is_some_and(|full_at_ns| due_ns <= full_at_ns) {
+        if self.was_held_back(due_ns) {
             self.held_back += 1;
         } else {
             self.lags.record(sent_ns - due_ns);
@@ -254,7 +267,6 @@ pub(crate) fn run(
         delivered: 0,
         stamp: 0,
         ping_checked_ns: 0,
-        reconnected_ns: 0,
         latencies,
         send_lag: SendLag::new(plan.recorded_from_ns()),
         failover: Failover::new(pace.lost_after_ns),
@@ -281,8 +293,6 @@ struct Loop<'a> {
     /// The last stamp given.
     stamp: u64,
     ping_checked_ns: u64,
-    /// When the last failover ended. Messages that were due before have waited for it.
-    reconnected_ns: u64,
     latencies: Recorder,
     send_lag: SendLag,
     failover: Failover,
@@ -298,8 +308,8 @@ impl Loop<'_> {
             // The old server may have taken any part of the burst, so it is not sent again.
             self.burst = Burst::new(self.pace.subject, self.pace.body, self.pace.variety);
         }
-        self.reconnected_ns = sys::now_ns();
-        self.send_lag.socket_full_at_ns = Some(self.reconnected_ns);
+        // Messages that were due before now have waited for the failover.
+        self.send_lag.socket_full_at_ns = Some(sys::now_ns());
         Ok(())
     }
 
@@ -335,11 +345,7 @@ impl Loop<'_> {
                 break;
             }
             self.send_lag.record(due, now);
-            let counts_from = match self.pace.wait {
-                Wait::Sleep if !self.burst.blocked && due > self.reconnected_ns => now,
-                Wait::Sleep | Wait::Spin => due,
-            };
-            self.stamp = counts_from.max(self.stamp + 1);
+            self.stamp = self.send_lag.counts_from(self.pace.wait, due, now).max(self.stamp + 1);
             self.burst.push(self.sent, self.stamp);
             self.sent += 1;
         }
@@ -480,6 +486,16 @@ mod tests {
         send_lag.record(1005, 1010);
         assert_eq!((send_lag.held_back, send_lag.lags.len()), (1, 1));
         assert_eq!(send_lag.lags.max_us(), 0.005);
+    }
+
+    #[test]
+    fn a_sleeping_generator_counts_the_wait_for_a_socket_that_has_room_again() {
+        let mut send_lag = SendLag::new(0);
+        send_lag.socket_full_at_ns = Some(1000);
+        let counts_from = |wait, due_ns| send_lag.counts_from(wait, due_ns, 1010);
+        assert_eq!(counts_from(Wait::Sleep, 100), 100);
+        assert_eq!(counts_from(Wait::Sleep, 1005), 1010);
+        assert_eq!(counts_from(Wait::Spin, 1005), 1005);
     }
 
     #[test]
