@@ -21,7 +21,9 @@ impl Login {
     pub(crate) fn new(args: &LoginArgs) -> Result<Self, Fault> {
         let mut login = Self { token: args.token.clone(), ..Self::default() };
         let Some(file) = args.creds.as_ref().or(args.nkey.as_ref()) else { return Ok(login) };
-        let text = std::fs::read_to_string(file).map_err(Fault::os(file.display().to_string()))?;
+        let bytes = std::fs::read(file).map_err(Fault::os(file.display().to_string()))?;
+        // A byte order mark selects UTF-16, as Windows PowerShell writes it.
+        let text = encoding_rs::UTF_8.decode(&bytes).0;
         if args.creds.is_some() {
             // The base64 of `{"`, with which the header of every JWT begins.
             let jwt = find_line(&text, "eyJ");
@@ -56,7 +58,7 @@ impl Login {
 }
 
 fn find_line<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
-    text.trim_start_matches('\u{feff}').lines().map(str::trim).find(|line| line.starts_with(prefix))
+    text.lines().map(str::trim).find(|line| line.starts_with(prefix))
 }
 
 /// The message never quotes the file, which holds a secret.

@@ -12,7 +12,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-fn write(directory: &Path, name: &str, text: &str) -> String {
+fn write(directory: &Path, name: &str, text: impl AsRef<[u8]>) -> String {
     let path = directory.join(name);
     std::fs::write(&path, text).unwrap();
     path.to_str().unwrap().to_owned()
@@ -38,7 +38,9 @@ fn credentials_nkeys_and_tokens_log_in() {
          -----BEGIN USER NKEY SEED-----\r\n{seed}\r\n------END USER NKEY SEED------\r\n"
     );
     let creds = write(&directory, "user.creds", &creds);
-    let nkey = write(&directory, "user.nk", &format!("\u{feff}{seed}\n"));
+    let utf16: Vec<u8> =
+        format!("\u{feff}{seed}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let nkey = write(&directory, "user.nk", utf16);
     let account = operator.account_jwt(&operator.account, "A", &json!({}));
     let users = format!("users: [{{nkey: {}}}]", operator.user.public_key());
     for (config, login) in [
