@@ -24,7 +24,8 @@ use crate::wal::Log;
 
 /// A WAL is quiet while it grows by less than this fraction of its smallest file.
 const QUIET_FRACTION: u64 = 4;
-/// A quiet WAL has no large files to lose, so its pauses between scrubs are shorter by this factor.
+/// A quiet WAL has no large files to lose, so its pauses between scrubs are shorter by at least this
+/// factor.
 const QUIET_SPEEDUP: u32 = 40;
 /// A busy WAL pauses this many times longer before a scrub that only removed partitions need. No
 /// response waits for such a scrub.
@@ -127,10 +128,14 @@ impl Durable {
     /// The pause after a scrub, which depends on how much the WAL has grown since the scrub began.
     pub(super) fn erasure_pause(&self) -> Duration {
         let growth = self.wal.sealed_bytes() - self.erasures.sealed_bytes;
+        let quiet_bytes = self.options.wal_file_bytes_min / QUIET_FRACTION;
         if self.schedule.is_closing {
             Duration::ZERO
-        } else if growth < self.options.wal_file_bytes_min / QUIET_FRACTION {
-            self.options.erasure_pause / QUIET_SPEEDUP
+        } else if growth < quiet_bytes {
+            // The pause protects other writers, so it grows with what they write. A writer that
+            // would end the quiet within the longest pause moves the pause's end faster than time
+            // passes.
+            (self.options.erasure_pause / QUIET_SPEEDUP).mul_f64(growth as f64 / quiet_bytes as f64)
         } else {
             self.options.erasure_pause
         }

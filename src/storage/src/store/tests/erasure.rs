@@ -46,6 +46,24 @@ fn an_erasure_completes_while_later_ones_arrive() {
 }
 
 #[test]
+fn erasures_hardly_pause_if_nothing_else_is_written() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 1);
+    let partition = server.create(A);
+    (1..=10).for_each(|seq| server.publish(&partition, &marker(seq)));
+    server.wait(Duration::from_secs(2));
+    let start = server.now;
+    for seq in 1..=10 {
+        partition.erase(seq);
+        server.commit(&partition);
+        while partition.has_pending_erasure() {
+            server.wait(Duration::from_millis(1));
+            assert!(server.now.since(start) < Duration::from_millis(100), "erasure {seq}");
+        }
+        assert_eq!(server.find(&marker(seq)), None, "{seq}");
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn erasures_renew_a_busy_wal_at_a_bounded_rate() {
     let mut server = Server::with(Options::new("/store".into(), 1), 1);
