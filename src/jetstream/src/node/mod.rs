@@ -664,7 +664,7 @@ impl JetStream {
             self.handlers.missing_accounts.next_deadline(),
             self.reporter.next_deadline(ctx),
         ];
-        deadlines.into_iter().flatten().min()
+        deadlines.iter().flatten().min().copied()
     }
 
     /// Whether the event loop may sleep.

@@ -178,7 +178,8 @@ impl Node {
             self.wait_log.next_deadline(),
             self.metadata.as_ref().and_then(|metadata| metadata.next_deadline(&self.shard)),
         ];
-        deadlines.into_iter().flatten().min()
+        // With `into_iter`, LLVM moves this array bit by bit, in 1,400 instructions for each turn.
+        deadlines.iter().flatten().min().copied()
     }
 
     /// Whether a standalone server has started this shard's streams, which takes a few turns and

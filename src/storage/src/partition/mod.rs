@@ -49,7 +49,7 @@ pub use self::pin::Pin;
 pub use self::receive_snapshot::{Growth, InstallProgress, SnapshotReceiver};
 pub use self::send_snapshot::{SendProgress, SnapshotSender};
 use self::signals::Items;
-pub(crate) use self::signals::Signals;
+pub(crate) use self::signals::{Signals, take_all};
 use self::state::PartitionData;
 use crate::types::PartitionId;
 

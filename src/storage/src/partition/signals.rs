@@ -49,6 +49,12 @@ struct Queues {
     garbage: RefCell<VecDeque<Box<dyn Garbage>>>,
 }
 
+/// Empties a set of partitions. A turn does that several times, and mostly finds nothing, for which
+/// the set's iterator would take a few hundred instructions.
+pub(crate) fn take_all(set: &mut BTreeSet<PartitionId>) -> Vec<PartitionId> {
+    if set.is_empty() { Vec::new() } else { std::iter::from_fn(|| set.pop_first()).collect() }
+}
+
 impl Signals {
     /// For a partition without a shard: garbage is freed at once.
     pub(super) fn detached() -> Self {
@@ -65,11 +71,11 @@ impl Signals {
 
     /// The partitions that have become dirty since the last call.
     pub(crate) fn take_dirty(&self) -> Vec<PartitionId> {
-        self.0.dirty.take().into_iter().collect()
+        take_all(&mut self.0.dirty.borrow_mut())
     }
 
     pub(crate) fn take_ready(&self) -> Vec<PartitionId> {
-        self.0.ready.take().into_iter().collect()
+        take_all(&mut self.0.ready.borrow_mut())
     }
 
     pub(crate) fn has_ready(&self) -> bool {

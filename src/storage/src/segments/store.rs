@@ -194,6 +194,9 @@ impl SegmentStore {
 
     /// Handles completions and starts writes. It may be called at any time.
     pub(crate) fn poll(&mut self) {
+        if self.shared.scheduled.borrow().is_empty() {
+            return self.shared.has_work.set(false);
+        }
         let mut scheduled = self.shared.scheduled.take();
         scheduled.retain(|id| {
             let Some(segments) = self.partitions.get(id) else { return false };

@@ -29,7 +29,7 @@ pub(crate) use self::space::SharedSpace;
 pub(crate) use self::watchdog::StalledStores;
 use crate::checkpoint::Participant;
 use crate::error::{Error, Result};
-use crate::partition::Signals;
+use crate::partition::{Signals, take_all};
 use crate::wal::{Log, WriteStats};
 use crate::{Directory, Partition, PartitionId};
 
@@ -172,7 +172,7 @@ impl Store {
     /// The partitions whose pending reads may now succeed, or more of whose log has become durable.
     pub fn take_ready(&mut self) -> Vec<PartitionId> {
         self.poll_partitions();
-        std::mem::take(&mut self.ready).into_iter().collect()
+        take_all(&mut self.ready)
     }
 
     /// Does a bounded amount of background work. Call it after taking the partitions' changes.

@@ -64,14 +64,36 @@ pub(super) const fn split_offset(offset: u64) -> (u64, usize) {
     (offset - position, position as usize)
 }
 
+/// The longest frame that fits between `offset` and the next boundary of a page. It is 0 on such a
+/// boundary.
+pub(super) const fn room_in_page(offset: u64) -> usize {
+    match split_offset(offset) {
+        (_, 0) => 0,
+        (_, start) => capacity(PAGE) - capacity(start) - start % SECTOR,
+    }
+}
+
 /// Replaces the contents of `pages` with the block that holds `frame` at `place`.
 pub(super) fn encode(frame: &Gather, pages: &mut Pages, place: Place) {
     pages.grow(block_len(frame.len()));
+    fill(frame, pages, 0, place);
+}
+
+/// Puts `frame` at `place` into an encoded `page`, which has [room](room_in_page) for it. Only
+/// the sectors of that frame change.
+pub(super) fn append(frame: &Gather, page: &mut [u8], place: Place) {
+    let (_, start) = split_offset(place.offset);
+    let end = (start % SECTOR + frame.len()).div_ceil(DATA) * SECTOR;
+    fill(frame, &mut page[start - start % SECTOR..][..end], start % SECTOR, place);
+}
+
+/// Fills sectors with `frame` and padding, behind `kept` bytes of the first sector.
+fn fill(frame: &Gather, pages: &mut [u8], mut kept: usize, place: Place) {
     let mut slices = frame.slices().filter(|slice| !slice.is_empty());
     let mut rest: &[u8] = &[];
     for sector in pages.chunks_exact_mut(SECTOR) {
         let (data, check) = sector.split_at_mut(DATA);
-        let mut filled = 0;
+        let mut filled = std::mem::take(&mut kept);
         while filled < DATA {
             if rest.is_empty() {
                 let Some(next) = slices.next() else { break };
@@ -136,6 +158,29 @@ mod tests {
     fn states(block: &[u8], file: u64) -> Vec<SectorContent> {
         let (sectors, _) = block.as_chunks();
         sectors.iter().map(|sector| classify(sector, Place { file, offset: 0 }, 2)).collect()
+    }
+
+    #[test]
+    fn appending_to_a_page_equals_encoding_all_of_its_frames() {
+        let mut random = fastrand::Rng::with_seed(2);
+        for first in (1..capacity(PAGE)).step_by(127).chain([DATA - 1, DATA, capacity(PAGE)]) {
+            let mut all: Vec<u8> = (0..first).map(|_| random.u8(..)).collect();
+            let (start, mut page) = (Place { file: 3, offset: PAGE as u64 }, Pages::default());
+            encode(&all.clone().into(), &mut page, start);
+            let mut offset = frame_end(start.offset, first);
+            while room_in_page(offset) > 0 {
+                assert_eq!(room_in_page(offset), capacity(PAGE) - all.len());
+                let len = random.usize(1..=room_in_page(offset));
+                let frame: Vec<u8> = (0..len).map(|_| random.u8(..)).collect();
+                all.extend_from_slice(&frame);
+                append(&frame.into(), &mut page, Place { offset, ..start });
+                offset = frame_end(offset, len);
+                let mut expected = Pages::default();
+                encode(&all.clone().into(), &mut expected, start);
+                assert_eq!(page[..], expected[..], "{len} bytes that end at {offset}");
+            }
+            assert_eq!(all.len(), capacity(PAGE));
+        }
     }
 
     #[test]

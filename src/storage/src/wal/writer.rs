@@ -141,10 +141,11 @@ pub(super) struct Writer {
     durable_block: u64,
     /// Where the next block goes.
     pub(super) cursor: Cursor,
+    /// The blocks that can be read back. Their numbers are consecutive.
     pub(super) blocks: VecDeque<BlockLocation>,
     /// The total size of all blocks that were replayed or written since the WAL was opened.
     pub(super) sealed_bytes: u64,
-    /// The frames in the open page, without the checks of its sectors. Empty if no page is open.
+    /// The open page, as it was last written. Empty if no page is open.
     open_page: Vec<u8>,
     syncs_in_file: u64,
     /// For the header of the next block that starts a page.
@@ -421,12 +422,14 @@ impl Writer {
 
     /// When to try again, if the disk is full.
     pub(super) fn retry_at(&self) -> Option<Time> {
-        let refused = self.in_flight.iter().filter_map(|write| match write.state {
-            WriteState::Refused(_, at) => Some(at),
-            WriteState::Submitted(_) | WriteState::Done => None,
-        });
         let rewrite = self.rewrite.as_ref().map(|rewrite| rewrite.retry_at);
-        refused.chain(self.files.retry_at).chain(rewrite).min()
+        let mut earliest = self.files.retry_at.into_iter().chain(rewrite).min();
+        for write in &self.in_flight {
+            if let WriteState::Refused(_, at) = write.state {
+                earliest = Some(earliest.map_or(at, |earliest| earliest.min(at)));
+            }
+        }
+        earliest
     }
 
     pub(super) fn is_out_of_space(&self) -> bool {
@@ -451,8 +454,11 @@ impl Writer {
 
     /// The bytes of the blocks from `cursor` on.
     pub(super) fn bytes_since(&self, cursor: Cursor) -> u64 {
-        let index = self.blocks.partition_point(|block| block.at.block < cursor.block);
-        self.blocks.get(index).map_or(0, |block| self.sealed_bytes - block.bytes_before)
+        let first = self.blocks.front().map_or(0, |block| block.at.block);
+        let index = usize::try_from(cursor.block.saturating_sub(first)).unwrap_or(usize::MAX);
+        let Some(block) = self.blocks.get(index) else { return 0 };
+        debug_assert_eq!(block.at.block, cursor.block.max(first), "blocks are consecutive");
+        self.sealed_bytes - block.bytes_before
     }
 
     pub(super) fn stats(&self) -> WriteStats {
@@ -603,7 +609,7 @@ impl Writer {
         let Cursor { file, offset, .. } = self.cursor;
         let space = usize::try_from(self.files.active().size - offset).unwrap_or(usize::MAX);
         let (capacity, preceding) = if is_shared {
-            (sectors::capacity(PAGE) - self.open_page.len(), Preceding::Unknown)
+            (sectors::room_in_page(offset), Preceding::Unknown)
         } else {
             (sectors::capacity(space.min(self.block_bytes)), std::mem::take(&mut self.preceding))
         };
@@ -619,21 +625,23 @@ impl Writer {
         self.cursor.checksum = self.sealer.seal_gathered(&mut frames, kind, place);
         self.cursor.offset = sectors::frame_end(offset, frames.len());
         self.cursor.block += 1;
-        if is_shared {
-            frames.prepend(&self.open_page);
-        }
         let mut pages = self.buffer(sectors::block_len(frames.len()));
-        sectors::encode(&frames, &mut pages, place);
+        if is_shared {
+            pages.clear();
+            pages.extend_from_slice(&self.open_page);
+            sectors::append(&frames, &mut pages, place);
+        } else {
+            sectors::encode(&frames, &mut pages, place);
+        }
         // No later block says that an empty block had no records, so its corruption would count as
         // a loss for every partition. It therefore holds a second copy of its content.
         if partitions.is_empty() {
             assert!(!is_shared, "an empty block follows a sync, which has closed the page");
             pages.copy_within(..COPY_OFFSET, COPY_OFFSET);
         }
-        let used = frames.len() % sectors::capacity(PAGE);
-        if kind == OPEN_BLOCK && used + OPEN_BYTES_MIN <= sectors::capacity(PAGE) {
-            self.open_page = sectors::decode(&pages[pages.len() - PAGE..], 0);
-            self.open_page.truncate(used);
+        if kind == OPEN_BLOCK && sectors::room_in_page(self.cursor.offset) >= OPEN_BYTES_MIN {
+            self.open_page.clear();
+            self.open_page.extend_from_slice(&pages[pages.len() - PAGE..]);
         } else {
             self.close_page();
         }

@@ -70,6 +70,8 @@ struct LogTail {
     sync_mark: u64,
     /// See [`Log::persisted_mark`].
     persisted_mark: u64,
+    /// The WAL's last written record when `persisted_mark` was computed.
+    seen_written_record: u64,
     /// The writes that have been passed to the WAL and are not known to be durable, oldest first.
     unsynced: VecDeque<Unsynced>,
     /// Writes that wait for a reset or a gate, with their marks.
@@ -255,7 +257,10 @@ impl Log {
         state.note_durable(writer.durable_record);
         // A mark stands for all earlier writes too. So while any write waits for its fsync, we do
         // not count further writes that have only reached the kernel.
-        if state.durable_mark >= state.sync_mark {
+        if state.durable_mark >= state.sync_mark
+            && state.seen_written_record != writer.written_record
+        {
+            state.seen_written_record = writer.written_record;
             let written =
                 state.unsynced.partition_point(|write| write.record <= writer.written_record);
             // Skip records with the mark 0. They are not new writes, but copies of old entries,
