@@ -130,6 +130,7 @@ func main() {
 	if len(results)+failed == 0 {
 		quit("no row matches --only")
 	}
+	tabulate(results)
 	summarize(results, failed)
 	if failed > 0 {
 		os.Exit(1)
@@ -194,6 +195,36 @@ func medians(samples []sample) sample {
 		client:  of(func(s sample) float64 { return s.client }),
 		rss:     of(func(s sample) float64 { return s.rss }),
 		relaxed: samples[0].relaxed,
+	}
+}
+
+// tabulate prints the distribution of the ratios in Markdown, and names the rows that are slower.
+func tabulate(results []result) {
+	bounds := []float64{0.25, 0.5, 0.7, 1}
+	fmt.Print("\n| ratio |")
+	for _, bound := range bounds {
+		fmt.Printf(" ≤ %g |", bound)
+	}
+	fmt.Printf(" more |\n|---|%s\n", strings.Repeat("--:|", len(bounds)+1))
+	line := func(label string, ratio func(result) float64) {
+		counts := make([]int, len(bounds)+1)
+		for _, r := range results {
+			class, _ := slices.BinarySearch(bounds, ratio(r))
+			counts[class]++
+		}
+		fmt.Printf("| %s |", label)
+		for _, count := range counts {
+			fmt.Printf(" %d |", count)
+		}
+		fmt.Println()
+	}
+	line("CPU time", func(r result) float64 { return r.cpu })
+	line("wall time", func(r result) float64 { return r.wall })
+	fmt.Println()
+	for _, r := range results {
+		if max(r.cpu, r.wall) > 1 {
+			fmt.Printf("behind: %s, %.2f in CPU time and %.2f in wall time\n", r.name, r.cpu, r.wall)
+		}
 	}
 }
 
