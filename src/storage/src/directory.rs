@@ -26,6 +26,7 @@ use std::sync::Arc;
 use ringmesh_ring::file::Disk;
 use ringmesh_ring::{Errno, Op};
 
+use crate::crc;
 use crate::error::{Error, Result};
 use crate::frame::{Codec, FILE_HEADER, FileKind};
 use crate::io::{Fs, Io, IoBound};
@@ -208,7 +209,7 @@ impl Directory {
         // The new WAL gets a pseudo-random id. The salt makes it differ between shards, and between
         // rebuilds of one shard, although `options.seed` is the same.
         let salt = previous.map_or_else(
-            || u64::from(crc32c::crc32c(path.as_os_str().as_encoded_bytes())),
+            || u64::from(crc::of(path.as_os_str().as_encoded_bytes())),
             |previous| previous.shard().wal_id,
         );
         let mut wal_id = fastrand::Rng::with_seed(self.options.seed ^ salt).u64(..);

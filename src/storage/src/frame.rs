@@ -28,6 +28,7 @@ use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use ringmesh_base::encryption::{Algorithm, Encryption};
 
 use crate::Gather;
+use crate::crc;
 use crate::error::{Error, Result};
 
 /// The size of a frame's header.
@@ -234,7 +235,7 @@ impl Sealer {
         }
         let mut header = [0; FRAME_HEADER];
         self.begin_header(&mut header, len, kind);
-        let checksum = payload.slices().fold(checksum(place, &header), crc32c::crc32c_append);
+        let checksum = payload.slices().fold(checksum(place, &header), crc::extend_crc);
         header[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
         payload.prepend(&header);
         checksum
@@ -291,7 +292,7 @@ impl FileKind {
         header[8..10].copy_from_slice(&(self as u16).to_le_bytes());
         header[10..12].copy_from_slice(&VERSION.to_le_bytes());
         header[20..28].copy_from_slice(&id.to_le_bytes());
-        let checksum = crc32c::crc32c(&header[..28]);
+        let checksum = crc::of(&header[..28]);
         header[28..].copy_from_slice(&checksum.to_le_bytes());
         header
     }
@@ -300,7 +301,7 @@ impl FileKind {
     pub(crate) fn parse_header(self, path: &Path, bytes: &[u8]) -> Result<u64> {
         if bytes.len() < FILE_HEADER
             || !bytes.starts_with(MAGIC)
-            || crc32c::crc32c(&bytes[..28]) != u32_at(bytes, 28)
+            || crc::of(&bytes[..28]) != u32_at(bytes, 28)
             || bytes[8..10] != (self as u16).to_le_bytes()
         {
             return Err(Error::corruption(path, 0, "invalid file header"));
@@ -371,7 +372,7 @@ fn associated_data(place: Place, frame: &[u8]) -> [u8; 24] {
 }
 
 fn checksum(place: Place, frame: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&associated_data(place, frame)), &frame[FRAME_HEADER..])
+    crc::extend_crc(crc::of(&associated_data(place, frame)), &frame[FRAME_HEADER..])
 }
 
 fn decrypt(key: &LessSafeKey, place: Place, frame: &mut [u8]) -> bool {

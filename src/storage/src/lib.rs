@@ -81,6 +81,7 @@ mod checkpoint;
 mod completeness;
 mod conversion;
 mod cow_map;
+mod crc;
 mod directory;
 mod error;
 mod frame;
@@ -96,6 +97,7 @@ mod types;
 mod verify;
 mod wal;
 
+pub use crc::extend_crc;
 pub use directory::Directory;
 pub use error::Error;
 pub use gather::Gather;

@@ -17,7 +17,7 @@
 //! The lineage is stored in the annotation of the partition.
 
 use bytes::Bytes;
-use ringmesh_storage::Entry;
+use ringmesh_storage::{Entry, extend_crc};
 use serde::{Deserialize, Serialize};
 
 use super::membership::Membership;
@@ -86,7 +86,7 @@ pub(super) fn extend(previous: u64, entry: &Entry) -> u64 {
     let mut head = [entry.kind; 9];
     head[..8].copy_from_slice(&entry.term.to_le_bytes());
     let checksum = u32::try_from(previous & u64::from(u32::MAX)).expect("32 bits");
-    let checksum = crc32c::crc32c_append(crc32c::crc32c_append(checksum, &head), &entry.data);
+    let checksum = extend_crc(extend_crc(checksum, &head), &entry.data);
     of_leadership(id) | u64::from(checksum)
 }
 

@@ -142,6 +142,6 @@ pub fn for_permissions(queue: Option<&[u8]>) -> Option<&[u8]> {
 /// under two subjects must store it twice.
 pub(super) fn imported_group(own: &Name, import: &StreamImport) -> NameBuf {
     let subjects = format!("{} {}", import.subject(), import.local());
-    let suffix = format!("_{:08x}", crc32c::crc32c(subjects.as_bytes()));
+    let suffix = format!("_{:08x}", crc_fast::crc32_iscsi(subjects.as_bytes()));
     NameBuf::new([own.as_bytes(), suffix.as_bytes()].concat()).expect("it is a valid name")
 }

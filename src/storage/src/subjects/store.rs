@@ -32,6 +32,7 @@ use super::merge::Merge;
 use super::run::remove_files;
 use super::state::{Layers, STAMP_EMPTY};
 use super::writer::{Counters, Writer, Written, with_slack};
+use crate::crc;
 use crate::frame::Codec;
 use crate::io::{Io, Queue};
 use crate::options::Options;
@@ -101,8 +102,7 @@ impl SubjectStore {
         let last_run = snapshot.runs.iter().map(|run| run.name.number).max().unwrap_or(0);
         let counters = Counters { next_run: AtomicU64::new(last_run + 1), ..Counters::default() };
         // A seed may repeat across shards and restarts, but stamps and file ids should not.
-        let salt =
-            crc32c::crc32c_append(crc32c::crc32c(root), directory.as_os_str().as_encoded_bytes());
+        let salt = crc::extend_crc(crc::of(root), directory.as_os_str().as_encoded_bytes());
         let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
         Self(Rc::new(Shared {
             was_unreadable,

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::block::{Block, BlockCursor, Encoder, Value};
 use super::postings::parse_len;
 use super::run::{Extent, Output, Run};
+use crate::crc;
 use crate::error::Result;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -77,7 +78,7 @@ pub(super) fn find<'a, B: Blocks>(
     tables: impl Iterator<Item = (&'a Arc<Run>, Table)>,
     key: &[u8],
 ) -> Result<Option<Value>, B::Error> {
-    let hash = crc32c::crc32c(key);
+    let hash = crc::of(key);
     for (run, table) in tables {
         if let Some(block) = table.leaf(blocks, run, key, Some(hash))?
             && let Some((range, true)) = block.find_from(key)
@@ -168,7 +169,7 @@ impl TableCursor {
 impl Builder {
     /// Adds an entry. Keys must ascend.
     pub(super) fn push(&mut self, out: &mut Output, key: &[u8], value: &[u8]) -> Result<()> {
-        self.hashes.push(crc32c::crc32c(key));
+        self.hashes.push(crc::of(key));
         self.push_at(0, out, key, value)
     }
 

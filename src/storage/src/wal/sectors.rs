@@ -19,6 +19,7 @@ use std::sync::LazyLock;
 use ringmesh_ring::file::PAGE;
 
 use crate::Gather;
+use crate::crc;
 use crate::frame::Place;
 use crate::io::Pages;
 
@@ -28,7 +29,7 @@ pub(super) const SECTOR: usize = 512;
 const DATA: usize = SECTOR - size_of::<u32>();
 
 /// The CRC of a sector of padding. Most of a small block is padding.
-static PADDING_CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; DATA]));
+static PADDING_CRC: LazyLock<u32> = LazyLock::new(|| crc::of(&[0; DATA]));
 
 /// What a sector of a WAL file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,7 +107,7 @@ fn fill(frame: &Gather, pages: &mut [u8], mut kept: usize, place: Place) {
         }
         // The buffer is reused, and may still hold a message that has been erased.
         data[filled..].fill(0);
-        let crc = if filled == 0 { *PADDING_CRC } else { crc32c::crc32c(data) };
+        let crc = if filled == 0 { *PADDING_CRC } else { crc::of(data) };
         check.copy_from_slice(&crc.wrapping_add(file_id(place)).to_le_bytes());
     }
 }
@@ -143,7 +144,7 @@ pub(super) fn are_of_one_file(sectors: &[[u8; SECTOR]]) -> bool {
 /// The id of the file that an intact sector was written for.
 fn written_in(sector: &[u8; SECTOR]) -> u32 {
     let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
-    u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data))
+    u32::from_le_bytes(*check).wrapping_sub(crc::of(data))
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the low bits tell a WAL's files apart")]

@@ -118,7 +118,7 @@ impl std::error::Error for S2Error {}
 
 /// The masked CRC-32C of a chunk's uncompressed data.
 fn checksum(uncompressed: &[u8]) -> u32 {
-    crc32c::crc32c(uncompressed).rotate_right(15).wrapping_add(0xa282_ead8)
+    crc_fast::crc32_iscsi(uncompressed).rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
 /// The worst-case encoded size of a block of `uncompressed` bytes.
