@@ -208,7 +208,7 @@ impl Sealer {
 
     /// The bytes that a frame adds to its payload.
     pub(crate) const fn overhead(&self) -> usize {
-        FRAME_HEADER + if self.0.is_some() { TRAILER } else { 0 }
+        FRAME_HEADER + if self.encrypts() { TRAILER } else { 0 }
     }
 
     pub(crate) fn append(&self, out: &mut Vec<u8>, kind: u8, place: Place, payload: &[u8]) {
@@ -224,7 +224,7 @@ impl Sealer {
     /// payload is copied only if it must be encrypted.
     pub(crate) fn seal_gathered(&self, payload: &mut Gather, kind: u8, place: Place) -> u32 {
         let len = payload.len() + self.overhead();
-        if self.0.is_some() {
+        if self.encrypts() {
             let mut frame = Vec::with_capacity(len);
             frame.resize(FRAME_HEADER, 0);
             payload.copy_to(&mut frame);
@@ -233,12 +233,30 @@ impl Sealer {
             *payload = frame.into();
             return checksum;
         }
-        let mut header = [0; FRAME_HEADER];
-        self.begin_header(&mut header, len, kind);
-        let checksum = payload.slices().fold(checksum(place, &header), crc::extend_crc);
-        header[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
+        let header = self.header_for(payload.slices(), payload.len(), kind, place);
         payload.prepend(&header);
-        checksum
+        frame_checksum(&header)
+    }
+
+    /// The header that makes a frame of a payload of `len` bytes, which stays where it is. The
+    /// sealer must not [encrypt](Self::encrypts).
+    pub(crate) fn header_for<'a>(
+        &self,
+        payload: impl IntoIterator<Item = &'a [u8]>,
+        len: usize,
+        kind: u8,
+        place: Place,
+    ) -> [u8; FRAME_HEADER] {
+        assert!(!self.encrypts(), "the payload would be stored in clear");
+        let mut header = [0; FRAME_HEADER];
+        self.begin_header(&mut header, FRAME_HEADER + len, kind);
+        let checksum = payload.into_iter().fold(checksum(place, &header), crc::extend_crc);
+        header[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
+        header
+    }
+
+    pub(crate) const fn encrypts(&self) -> bool {
+        self.0.is_some()
     }
 
     /// Writes the fields before the checksum, for a frame of `len` bytes.

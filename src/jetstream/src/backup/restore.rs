@@ -580,7 +580,7 @@ pub(crate) fn store_restored(
     target.intake.set_last_msg_id(target.contents.log, id.into());
     target.log().messages.skip_to(seq - 1);
     let is_marker = headers.marker.is_some();
-    let (subject, body) = (&*subject, &*body);
+    let (subject, body) = (&*subject, &body.into());
     let message = Incoming { time, subject, header_len, expires, is_marker, body };
     target.contents.put(core, message, &mut admission);
     target.reaper().enforce(core, subject);

@@ -394,7 +394,8 @@ fn commit(
     for Checked { message, expires, is_marker, effects } in checked {
         let Staged { subject, header_len, body } = message;
         let (time, subject) = (core.date(), &*subject);
-        let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
+        let message =
+            Incoming { time, subject, header_len, expires, is_marker, body: &body.into() };
         // With interest retention, a message that no consumer wants only uses up its sequence.
         let admission = target.has_interest(subject).then_some(&mut admission);
         let seq = target.log().messages.last_seq() + 1;

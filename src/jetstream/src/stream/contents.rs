@@ -77,7 +77,8 @@ impl Contents<'_> {
         let Incoming { time, subject, header_len, expires, is_marker, body } = message;
         let flags = if is_marker { MARKER } else { 0 };
         let (time, expires) = (time.unix_nanos(), expires.encode());
-        self.log.messages.append(Message { seq, time, subject, header_len, expires, flags, body });
+        let stored = Message { seq, time, subject, header_len, expires, flags, body };
+        self.log.messages.append_from(stored, Some(body));
         let visits = self.consumers.on_stored(core, self.log.slot, seq, subject);
         core.spend_work(1 + visits + header_len as usize / 16);
         self.expiry.index(self.log, seq, &message);

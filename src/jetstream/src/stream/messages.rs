@@ -9,6 +9,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use ringmesh_base::subject;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Footprint, Meta, Partition, Pending, Scan, SubjectState, blocking};
@@ -45,7 +46,7 @@ pub(crate) struct Incoming<'a> {
     /// It is a subject delete marker.
     pub(crate) is_marker: bool,
     /// Headers, payload and CR LF.
-    pub(crate) body: &'a [u8],
+    pub(crate) body: &'a Bytes,
 }
 
 /// When a message expires.

@@ -334,7 +334,8 @@ impl Appender<'_> {
             self.contents.ids.released.insert(self.contents.log.table(), staged);
         }
         let (body, count) = rewritten.map_or((body, None), |new| (new.body, new.count));
-        let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
+        let message =
+            Incoming { time, subject, header_len, expires, is_marker, body: &body.into() };
         let admission = has_interest.then_some(&mut admission);
         Ok(Accepted { count, ..self.store_checked(core, bus, seq, message, effects, admission) })
     }

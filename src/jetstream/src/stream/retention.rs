@@ -296,7 +296,7 @@ impl<'a> Reaper<'a> {
             header_len: u32::try_from(headers.len()).unwrap_or(u32::MAX),
             expires: Expires::after(core.date(), Duration::from_secs(seconds)),
             is_marker: true,
-            body: &[headers.as_bytes(), b"\r\n"].concat(),
+            body: &[headers.as_bytes(), b"\r\n"].concat().into(),
         };
         self.contents.put(core, message, &mut admission);
         self.enforce(core, subject);

@@ -17,8 +17,8 @@ use std::rc::Rc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::changes::Changes;
 use super::durable::Durable;
-use super::effect::Changes;
 use super::messages::Messages;
 use super::state::PartitionData;
 use super::table::TableCopy;

@@ -16,6 +16,7 @@
 use bytes::Bytes;
 
 use super::InvalidEntry;
+use super::changes::Draft;
 use super::codec::{Reader, encode_bytes};
 use super::durable::Durable;
 use super::effect::{Effect, Previous, VERSION};
@@ -38,7 +39,7 @@ pub(super) struct Expanded {
 impl Durable {
     /// Replaces the messages of entry `index` with a reference, if that saves enough bytes to be
     /// worth syncing the segment as well as the WAL. With `None`, the entry is logged as it is.
-    pub(super) fn write_directly(&self, index: u64, entry: &[u8]) -> Option<Bytes> {
+    pub(super) fn write_directly(&self, index: u64, entry: &Draft) -> Option<Bytes> {
         let bytes_min = self.segments.direct_write_bytes_min(self.log.wal_pending_bytes())?;
         if entry.len() < bytes_min {
             return None;
@@ -100,14 +101,12 @@ fn parse(entry: &[u8]) -> Option<(Reference, Reader<'_>)> {
 }
 
 /// The first sequence that an entry appends, and its effects without subjects and bodies.
-fn strip(entry: &[u8]) -> Option<(u64, Vec<u8>)> {
-    let mut input = Reader(&entry[1..]);
+fn strip(entry: &Draft) -> Option<(u64, Vec<u8>)> {
     let mut out = Vec::new();
     let mut first = None;
-    let mut parsed = Previous::default();
     let mut encoded = Previous::default();
-    while !input.0.is_empty() {
-        let mut effect = Effect::parse(&mut input, &mut parsed).ok()?;
+    for effect in entry.effects() {
+        let mut effect = effect.ok()?;
         if let Effect::Append(message) = &mut effect {
             first.get_or_insert(message.seq);
             *message = Message { subject: &[], body: &[], header_len: 0, expires: 0, ..*message };

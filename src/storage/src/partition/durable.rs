@@ -13,6 +13,8 @@
 use std::cell::Cell;
 use std::ops::Bound;
 
+use bytes::Bytes;
+
 use super::checkpoint::Captured;
 use crate::segments::Segments;
 use crate::subjects::{DurableIndex, SubjectStore};
@@ -42,8 +44,8 @@ pub(super) struct Durable {
 
 impl Durable {
     #[inline]
-    pub(super) fn append(&self, message: &Message<'_>) {
-        self.segments.append(*message);
+    pub(super) fn append(&self, message: &Message<'_>, buffer: Option<&Bytes>) {
+        self.segments.append_from(message, buffer);
         self.subjects.insert(message.subject, message.seq);
         if self.keeps_footprints() {
             self.subjects.note_footprint(message.seq, message.footprint());

@@ -6,7 +6,6 @@
 //! message 101 with this timestamp" and "remove message 1". A follower therefore needs no clock and
 //! no knowledge of limits, and cannot come to a different result.
 
-use bytes::Bytes;
 use ringmesh_base::varint;
 
 use super::Settings;
@@ -69,7 +68,11 @@ impl<'a> Effect<'a> {
     #[inline]
     pub(super) fn encode(&self, previous: &mut Previous, out: &mut Vec<u8>) {
         match *self {
-            Self::Append(message) => encode_append(&message, previous, out),
+            Self::Append(message) => {
+                out.reserve(64 + message.subject.len() + message.body.len());
+                encode_append_head(&message, previous, out);
+                encode_bytes(out, message.body);
+            }
             Self::Remove(first, last) => {
                 out.push(REMOVE);
                 encode_range(out, first, last);
@@ -111,8 +114,17 @@ impl<'a> Effect<'a> {
         input: &mut Reader<'a>,
         previous: &mut Previous,
     ) -> Result<Self, ParseError> {
+        Self::parse_with(input, previous, |input| input.bytes(BODY_BYTES_MAX))
+    }
+
+    /// Like [`parse`](Self::parse), with `body` to read the last field of an append.
+    pub(super) fn parse_with(
+        input: &mut Reader<'a>,
+        previous: &mut Previous,
+        body: impl FnOnce(&mut Reader<'a>) -> Result<&'a [u8], ParseError>,
+    ) -> Result<Self, ParseError> {
         Ok(match input.byte()? {
-            APPEND => Self::Append(parse_append(input, previous)?),
+            APPEND => Self::Append(parse_append(input, previous, body)?),
             REMOVE => {
                 let (first, last) = parse_range(input)?;
                 Self::Remove(first, last)
@@ -142,22 +154,26 @@ impl<'a> Effect<'a> {
     }
 }
 
+/// Encodes an append without its last field, the body.
 #[inline]
-fn encode_append(message: &Message<'_>, previous: &mut Previous, out: &mut Vec<u8>) {
-    out.reserve(64 + message.subject.len() + message.body.len());
+pub(super) fn encode_append_head(
+    message: &Message<'_>,
+    previous: &mut Previous,
+    out: &mut Vec<u8>,
+) {
     out.extend([APPEND, message.flags]);
     varint::encode(out, message.seq.wrapping_sub(previous.seq));
     varint::encode(out, message.time.wrapping_sub(previous.time));
     varint::encode(out, message.header_len.into());
     varint::encode(out, message.expires);
     encode_bytes(out, message.subject);
-    encode_bytes(out, message.body);
     *previous = Previous { seq: message.seq, time: message.time };
 }
 
 fn parse_append<'a>(
     input: &mut Reader<'a>,
     previous: &mut Previous,
+    body: impl FnOnce(&mut Reader<'a>) -> Result<&'a [u8], ParseError>,
 ) -> Result<Message<'a>, ParseError> {
     let flags = input.byte()?;
     let seq = previous.seq.wrapping_add(input.varint()?);
@@ -165,7 +181,7 @@ fn parse_append<'a>(
     let header_len = input.varint()?;
     let expires = input.varint()?;
     let subject = input.bytes(SUBJECT_BYTES_MAX)?;
-    let body = input.bytes(BODY_BYTES_MAX)?;
+    let body = body(input)?;
     let header_len = u32::try_from(header_len).ok().filter(|len| *len as usize <= body.len());
     let header_len = header_len.ok_or(ParseError::Invalid("headers longer than the body"))?;
     if !(1..=SEQ_MAX).contains(&seq) {
@@ -194,68 +210,4 @@ pub(super) fn parse_range(input: &mut Reader<'_>) -> Result<(u64, u64), ParseErr
         return Err(OUT_OF_RANGE);
     }
     Ok((first, last))
-}
-
-/// The entry that the leader is building.
-#[derive(Debug, Default)]
-pub(super) struct Changes {
-    encoded: Vec<u8>,
-    previous: Previous,
-    /// A range of consecutive removals that is not encoded yet. Encoding a removal after later
-    /// effects does not change the result, so the range can keep growing between them. A stream at
-    /// its limit, which alternates appends and removals, thus logs one range per turn.
-    removed: Option<(u64, u64)>,
-    /// A little more than the size of recent entries. The next entry is allocated with this size,
-    /// because growing its buffer would copy its messages.
-    size_hint: usize,
-}
-
-impl Changes {
-    pub(super) fn is_empty(&self) -> bool {
-        self.encoded.is_empty()
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.encoded.len()
-    }
-
-    #[inline]
-    pub(super) fn push(&mut self, effect: Effect<'_>) {
-        if self.encoded.is_empty() {
-            self.encoded.reserve(self.size_hint + 64);
-            self.encoded.push(VERSION);
-        }
-        let Effect::Remove(first, last) = effect else {
-            return effect.encode(&mut self.previous, &mut self.encoded);
-        };
-        match &mut self.removed {
-            Some((_, end)) if *end + 1 == first => *end = last,
-            Some((start, _)) if last + 1 == *start => *start = first,
-            Some(_) | None => {
-                self.close_range();
-                self.removed = Some((first, last));
-            }
-        }
-    }
-
-    fn close_range(&mut self) {
-        if let Some((first, last)) = self.removed.take() {
-            Effect::Remove(first, last).encode(&mut self.previous, &mut self.encoded);
-        }
-    }
-
-    /// Finishes the entry and returns it. Later effects go into a new entry.
-    pub(super) fn take(&mut self) -> Bytes {
-        self.close_range();
-        // The hint falls slowly. Otherwise, after one short entry, the next long entry would have
-        // to grow its buffer.
-        let size_hint = (self.encoded.len() * 5 / 4).max(self.size_hint * 7 / 8).min(1 << 20);
-        let mut entry = std::mem::replace(self, Self { size_hint, ..Self::default() }).encoded;
-        // The log caches entries and counts only their length, so spare capacity would be memory
-        // that no budget sees.
-        if entry.capacity() > 2 * entry.len() + 64 {
-            entry.shrink_to_fit();
-        }
-        entry.into()
-    }
 }

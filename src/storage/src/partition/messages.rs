@@ -9,6 +9,8 @@
 
 use std::ops::Bound;
 
+use bytes::Bytes;
+
 use super::durable::Durable;
 use super::signals::Signals;
 use super::volatile::Volatile;
@@ -230,11 +232,12 @@ impl Messages {
         }
     }
 
+    /// Appends a message. `buffer` holds its body, if that can be shared.
     #[inline]
-    pub(super) fn append(&mut self, message: &Message<'_>) {
+    pub(super) fn append(&mut self, message: &Message<'_>, buffer: Option<&Bytes>) {
         match self {
             Self::Volatile(volatile) => volatile.append(message),
-            Self::Durable(durable) => durable.append(message),
+            Self::Durable(durable) => durable.append(message, buffer),
         }
     }
 

@@ -13,6 +13,7 @@
 //! Followers and recovery apply only committed entries, and checkpoints and snapshots hold only
 //! committed state.
 
+mod changes;
 mod checkpoint;
 mod chunks;
 mod codec;

@@ -334,7 +334,7 @@ impl SnapshotReceiver {
                 restored.push(message);
             }
             Record::Effect(Effect::Append(message)) if message.seq <= seq_max => {
-                state.messages.append(&message);
+                state.messages.append(&message, None);
                 if let Some(durable) = state.messages.as_durable() {
                     durable.segments.count_unlogged(&message);
                 }

@@ -71,10 +71,11 @@ impl Partition {
         // own files, which saves writing them a second time to the WAL.
         if !state.is_replicated
             && let Some(durable) = state.messages.as_durable()
+            && let Some(direct) = durable.write_directly(index, &entry)
         {
-            return Some(durable.write_directly(index, &entry).unwrap_or(entry));
+            return Some(direct);
         }
-        Some(entry)
+        Some(entry.into_bytes())
     }
 
     /// Says whether the partition has other replicas.
@@ -210,7 +211,7 @@ impl PartitionData {
     fn apply(
         &mut self,
         index: u64,
-        data: &[u8],
+        data: &Bytes,
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
         // Wait while a rollback waits for its checkpoint, or while a read that spans several
@@ -256,7 +257,7 @@ impl PartitionData {
     fn apply_direct(
         &mut self,
         index: u64,
-        data: &[u8],
+        data: &Bytes,
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
         let durable = self.messages.as_durable().ok_or(InvalidEntry("there are no segments"))?;
@@ -284,7 +285,7 @@ impl PartitionData {
     fn apply_effects(
         &mut self,
         index: u64,
-        data: &[u8],
+        data: &Bytes,
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
         // The effects follow the version byte.
@@ -293,7 +294,7 @@ impl PartitionData {
         let mut input = Reader(data.get(cursor.offset..).ok_or(InvalidEntry("the entry changed"))?);
         while !input.0.is_empty() {
             let effect = Effect::parse(&mut input, &mut cursor.previous)?;
-            match self.apply_effect(effect, budget)? {
+            match self.apply_effect(effect, data, budget)? {
                 Applied::Done => {}
                 unfinished => return Ok(unfinished),
             }
@@ -308,10 +309,12 @@ impl PartitionData {
         Ok(Applied::Done)
     }
 
-    /// Applies one effect. Only a removal can be left unfinished, and repeating it is harmless.
+    /// Applies one effect of `entry`. Only a removal can be left unfinished, and repeating it is
+    /// harmless.
     fn apply_effect(
         &mut self,
         effect: Effect<'_>,
+        entry: &Bytes,
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
         let last_seq = self.messages.totals().last_seq;
@@ -353,9 +356,8 @@ impl PartitionData {
                 self.change_id.0 += 1;
                 self.perform(effect, Some(self.change_id));
             }
-            Effect::Append(_) | Effect::Clear | Effect::Skip(_) | Effect::Configure(_) => {
-                self.perform(effect, None);
-            }
+            Effect::Append(message) => self.messages.append(&message, Some(entry)),
+            Effect::Clear | Effect::Skip(_) | Effect::Configure(_) => self.perform(effect, None),
         }
         Ok(Applied::Done)
     }

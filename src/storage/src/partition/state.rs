@@ -4,15 +4,18 @@
 //! follower only performs it. Each of the leader's mutations takes the next change id, which labels
 //! its undo record until the entry commits.
 
+use bytes::Bytes;
+
+use super::changes::Changes;
 use super::direct::Expanded;
-use super::effect::{Changes, Effect};
+use super::effect::Effect;
 use super::history::{History, Mark};
 use super::messages::Messages;
 use super::replicate::Cursor;
 use super::signals::Signals;
 use super::table::Table;
 use super::{ChangeId, Settings};
-use crate::types::{Footprint, Meta, PartitionId};
+use crate::types::{Footprint, Message, Meta, PartitionId};
 
 #[derive(Debug)]
 pub(super) struct PartitionData {
@@ -124,6 +127,13 @@ impl PartitionData {
         self.record(effect);
     }
 
+    /// Performs and records an append by the leader. `buffer` holds the body, if it can be shared.
+    #[inline]
+    pub(super) fn append(&mut self, message: Message<'_>, buffer: Option<&Bytes>) {
+        self.messages.append(&message, buffer);
+        self.record_from(Effect::Append(message), buffer);
+    }
+
     /// Performs and records a removal by the leader.
     pub(super) fn remove(&mut self, seq: u64, is_erasure: bool) -> Option<Meta> {
         let meta = self.messages.remove(seq, is_erasure, self.undo_change_id())?;
@@ -153,6 +163,11 @@ impl PartitionData {
 
     #[inline]
     fn record(&mut self, effect: Effect<'_>) {
+        self.record_from(effect, None);
+    }
+
+    #[inline]
+    fn record_from(&mut self, effect: Effect<'_>, buffer: Option<&Bytes>) {
         assert!(self.cursor.is_none() && self.partial_snapshot.is_none(), "only a leader mutates");
         self.change_id.0 += 1;
         if !self.is_recording() {
@@ -176,7 +191,7 @@ impl PartitionData {
         if self.changes.is_empty() {
             self.signals.mark_dirty(self.id);
         }
-        self.changes.push(effect);
+        self.changes.push(effect, buffer);
     }
 
     /// Performs a valid effect that needs no read. With an `undo` change id, the effect can be
@@ -184,7 +199,7 @@ impl PartitionData {
     #[inline]
     pub(super) fn perform(&mut self, effect: Effect<'_>, undo: Option<ChangeId>) {
         match effect {
-            Effect::Append(message) => self.messages.append(&message),
+            Effect::Append(message) => self.messages.append(&message, None),
             Effect::Remove(..) | Effect::RemoveKnown(..) | Effect::Erase(_) => {
                 unreachable!("removals read first")
             }

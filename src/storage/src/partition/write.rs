@@ -4,6 +4,8 @@
 //! An erasure finishes in the background, so the caller takes an `erasure_mark` and waits until
 //! `is_erased` confirms it.
 
+use bytes::Bytes;
+
 use super::effect::{BODY_BYTES_MAX, Effect, KEY_BYTES_MAX, SUBJECT_BYTES_MAX, VALUE_BYTES_MAX};
 use super::{Partition, Settings};
 use crate::types::{ErasureMark, Footprint, Message, Meta, SEQ_MAX, blocking};
@@ -11,12 +13,18 @@ use crate::types::{ErasureMark, Footprint, Message, Meta, SEQ_MAX, blocking};
 impl Partition {
     /// Appends a message.
     pub fn append(&self, message: Message<'_>) {
+        self.append_from(message, None);
+    }
+
+    /// Appends a message. If `buffer` is given, the body must lie within it, and a long body is
+    /// then kept by reference until it is written.
+    pub fn append_from(&self, message: Message<'_>, buffer: Option<&Bytes>) {
         let state = &mut *self.state_mut();
         // Followers would reject an entry that breaks these limits.
         assert!(state.messages.totals().last_seq < message.seq && message.seq <= SEQ_MAX);
         assert!(message.subject.len() <= SUBJECT_BYTES_MAX && message.body.len() <= BODY_BYTES_MAX);
         assert!(message.header_len as usize <= message.body.len());
-        state.mutate(Effect::Append(message));
+        state.append(message, buffer);
     }
 
     /// Removes a message. A partition on disk must first read the message, so the call blocks on

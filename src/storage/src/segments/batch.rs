@@ -7,6 +7,7 @@
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
+use ringmesh_base::varint;
 use serde::{Deserialize, Serialize};
 
 use crate::{Footprint, Message, Meta};
@@ -61,7 +62,7 @@ pub(super) struct Record {
 }
 
 /// A [`Record`] on disk. Sequence and time are differences from the previous record.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Stored {
     seq: u64,
     time: u64,
@@ -88,7 +89,7 @@ impl Batch {
 
     /// The approximate size on disk, uncompressed.
     pub(super) fn len(&self) -> usize {
-        self.bodies.len() + self.records.subjects.len() + self.records.list.len() * RECORD_BYTES
+        self.bodies.len() + self.records.len()
     }
 
     /// Whether `message` belongs in this batch. A large message gets a batch of its own, so that
@@ -100,6 +101,13 @@ impl Batch {
     }
 
     pub(super) fn push(&mut self, message: &Message<'_>) -> Usage {
+        let usage = self.push_record(message);
+        self.bodies.extend_from_slice(message.body);
+        usage
+    }
+
+    /// Adds a message without its body. The caller must close the batch next, and supply the body.
+    pub(super) fn push_record(&mut self, message: &Message<'_>) -> Usage {
         let records = Arc::make_mut(&mut self.records);
         let record = Record {
             seq: message.seq,
@@ -114,7 +122,6 @@ impl Batch {
         };
         records.list.push(record);
         records.subjects.extend_from_slice(message.subject);
-        self.bodies.extend_from_slice(message.body);
         record.usage()
     }
 
@@ -142,6 +149,11 @@ impl Batch {
 impl Records {
     pub(super) fn all(&self) -> &[Record] {
         &self.list
+    }
+
+    /// The approximate size on disk, uncompressed.
+    pub(super) const fn len(&self) -> usize {
+        self.subjects.len() + self.list.len() * RECORD_BYTES
     }
 
     /// The records from `seq` on.
@@ -196,14 +208,17 @@ impl Records {
     /// Encodes the frame of records: their count, the records, and then all subjects.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.list.len() * 2 * RECORD_BYTES + self.subjects.len());
-        out = encode(&self.list.len(), out);
+        varint::encode(&mut out, self.list.len() as u64);
         let (mut previous_seq, mut previous_time) = (0, 0);
         for record in &self.list {
-            let Record { subject_len, body_len, header_len, expires, flags, .. } = *record;
-            let seq = record.seq - previous_seq;
-            let time = record.time.wrapping_sub(previous_time);
-            let stored = Stored { seq, time, subject_len, body_len, header_len, expires, flags };
-            out = encode(&stored, out);
+            // The fields of `Stored`. `postcard` would call `memcpy` for each of them.
+            varint::encode(&mut out, record.seq - previous_seq);
+            varint::encode(&mut out, record.time.wrapping_sub(previous_time));
+            varint::encode(&mut out, record.subject_len.into());
+            varint::encode(&mut out, record.body_len.into());
+            varint::encode(&mut out, record.header_len.into());
+            varint::encode(&mut out, record.expires);
+            out.push(record.flags);
             (previous_seq, previous_time) = (record.seq, record.time);
         }
         out.extend_from_slice(&self.subjects);

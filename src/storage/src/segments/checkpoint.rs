@@ -181,7 +181,7 @@ impl SegmentList {
         // The tail's sequences are not above the checkpoint's last sequence, so append the tail
         // before restoring that number.
         self.last_seq = 0;
-        tail.messages().for_each(|message| self.append(&message));
+        tail.messages().for_each(|message| self.append(&message, None));
         self.settings = Settings::from_stored(header.flags, header.retained_bytes_hint);
         self.last_seq = header.last_seq;
         self.last_time = header.last_time;

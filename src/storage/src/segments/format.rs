@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use roaring::RoaringTreemap;
 use serde::{Deserialize, Serialize};
 
-use super::batch::{Batch, to_u32};
+use super::batch::{Batch, Records, to_u32};
 use super::directory::{Entry, encode_directory};
 use super::live::encode_bitmap;
 use super::segment::Summary;
@@ -62,20 +62,43 @@ impl Extent {
 impl Appender<'_> {
     /// Appends a batch, which must not be empty, and returns its entry for the footer's list.
     pub(super) fn batch(&mut self, batch: &Batch, compress: bool) -> Entry {
-        let records = self.frame(Kind::Records, &batch.records.encode(), compress);
-        let bodies = self.frame(Kind::Bodies, &batch.bodies, compress);
-        let all = batch.records.all();
+        self.batch_of(&batch.records, &batch.bodies, compress)
+    }
+
+    /// Like [`batch`](Self::batch), for the two parts of a batch.
+    pub(super) fn batch_of(&mut self, records: &Records, bodies: &[u8], compress: bool) -> Entry {
+        let extent = self.frame(Kind::Records, &records.encode(), compress);
+        let bodies_len = self.frame(Kind::Bodies, bodies, compress).len;
+        self.count_batch(records, extent, bodies_len)
+    }
+
+    /// Appends a batch up to its bodies, which the caller must write next, as they are. The file
+    /// must not be encrypted.
+    pub(super) fn batch_head(&mut self, records: &Records, bodies: &[u8]) -> Entry {
+        let extent = self.frame(Kind::Records, &records.encode(), false);
+        let file = file_id(self.partition, self.summary.file);
+        let place = Place { file, offset: self.summary.len };
+        let sealer = self.sealer.for_file(self.summary.fingerprint);
+        let header = sealer.header_for([bodies], bodies.len(), Kind::Bodies as u8, place);
+        self.out.extend_from_slice(&header);
+        self.summary.len += header.len() as u64;
+        self.count_batch(records, extent, to_u32(header.len() + bodies.len()))
+    }
+
+    /// Counts a batch whose frame of records is at `extent`, and returns its entry.
+    fn count_batch(&mut self, records: &Records, extent: Extent, bodies_len: u32) -> Entry {
+        let all = records.all();
         let first = all[0];
         let last = all[all.len() - 1];
         let entry = Entry {
             first: first.seq,
             last: last.seq,
             last_time: last.time,
-            offset: records.offset,
-            records_len: records.len,
-            bodies_len: bodies.len,
+            offset: extent.offset,
+            records_len: extent.len,
+            bodies_len,
         };
-        self.summary.stored_weight += batch.len() as u64;
+        self.summary.stored_weight += (records.len() + records.bodies_len()) as u64;
         self.summary.stored_bytes += entry.len(true);
         entry
     }

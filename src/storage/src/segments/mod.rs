@@ -45,6 +45,8 @@ mod writer;
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use bytes::Bytes;
+
 use self::batch::Usage;
 pub(crate) use self::checkpoint::Checkpoint;
 use self::checkpoint::Image;
@@ -139,9 +141,18 @@ impl Segments {
         scan.map_or(Scan::Pending(from), |scan| scan.unwrap_or(Scan::End))
     }
 
+    /// Shares every other body, so that the tests cover both ways.
+    #[cfg(test)]
     pub(crate) fn append(&self, message: Message<'_>) {
+        let buffer = Bytes::copy_from_slice(message.body);
+        let is_shared = message.seq.is_multiple_of(2);
+        self.append_from(&Message { body: &buffer, ..message }, is_shared.then_some(&buffer));
+    }
+
+    /// Appends a message. `buffer` holds its body, if that can be shared.
+    pub(crate) fn append_from(&self, message: &Message<'_>, buffer: Option<&Bytes>) {
         let mut state = self.0.borrow_mut();
-        state.append(&message);
+        state.append(message, buffer);
         let activity = Activity::of_append(state.writer.queued_bytes());
         state.shared.publishers.borrow_mut().note(state.id, activity);
     }

@@ -17,9 +17,10 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use roaring::RoaringTreemap;
 
-use super::batch::{Batch, Usage};
+use super::batch::{Batch, Records, Usage};
 use super::checkpoint::Obsolete;
 use super::compaction::Compaction;
 use super::excision::Excision;
@@ -116,7 +117,8 @@ impl SegmentList {
         Totals { messages, bytes, with_headers, first_seq, last_seq, last_time }
     }
 
-    pub(super) fn append(&mut self, message: &Message<'_>) {
+    /// Appends a message. If its body lies in `buffer`, a long body is not copied.
+    pub(super) fn append(&mut self, message: &Message<'_>, buffer: Option<&Bytes>) {
         assert!(message.seq > self.last_seq, "sequences ascend");
         let limit = self.batch_limit();
         if !self.open.has_capacity(message, limit) {
@@ -127,7 +129,9 @@ impl SegmentList {
             let segment = self.new_segment(message.seq, Phase::Active);
             self.segments.push_back(segment);
         }
-        let usage = self.open.push(message);
+        let buffer = buffer.filter(|_| message.body.len() >= self.writer.shared_bytes_min());
+        let usage =
+            if buffer.is_some() { self.open.push_record(message) } else { self.open.push(message) };
         let segment = self.segments.back_mut().expect("there is an active segment");
         // A segment needs no bitmap while every sequence in its range is live. This message leaves
         // a gap, so create the bitmap now.
@@ -143,7 +147,10 @@ impl SegmentList {
         self.usage += usage;
         self.last_seq = message.seq;
         self.last_time = message.time;
-        if self.open.len() >= limit {
+        if let Some(buffer) = buffer {
+            let Batch { records, .. } = std::mem::take(&mut self.open);
+            self.write_batch(records, buffer.slice_ref(message.body));
+        } else if self.open.len() >= limit {
             self.close_batch(Batch::default());
         }
     }
@@ -222,26 +229,31 @@ impl SegmentList {
     /// Writes the open batch, and continues with `next`.
     pub(super) fn close_batch(&mut self, next: Batch) {
         let batch = std::mem::replace(&mut self.open, next);
-        if batch.is_empty() {
-            return;
+        if !batch.is_empty() {
+            self.write_batch(batch.records, batch.bodies.into());
         }
+    }
+
+    fn write_batch(&mut self, records: Arc<Records>, bodies: Bytes) {
+        debug_assert_eq!(records.bodies_len(), bodies.len());
         let index = self.segments.len() - 1;
         let target = self.segment_target();
         let is_worth_caching = self.is_worth_caching();
         let segment = &mut self.segments[index];
         let compress = self.settings.compress;
-        let entry =
-            self.writer.append(&mut segment.summary, |appender| appender.batch(&batch, compress));
+        let entry = self.writer.append_batch(&mut segment.summary, &records, &bodies, compress);
         let key = (segment.key, entry.offset);
         if is_worth_caching && self.cache_credit > 0 {
-            self.cache_credit = self.cache_credit.saturating_sub(batch.bodies.len() as u64);
-            let batch = (batch.records, Some(Arc::new(batch.bodies.into())));
+            self.cache_credit = self.cache_credit.saturating_sub(bodies.len() as u64);
+            // This copies shared bodies. They may be part of a much larger buffer, which the cache
+            // would keep alive without counting it.
+            let batch = (records, Some(Arc::new(Vec::from(bodies).into())));
             self.shared.caches.borrow_mut().offer_batch(key, batch);
         } else if !self.settings.has_random_reads {
             // A removal must read the message's record, so we cache the records at least. A
             // partition with `has_random_reads` skips this, because its subject index has the sizes
             // that a removal needs.
-            self.shared.caches.borrow_mut().offer_batch(key, (batch.records, None));
+            self.shared.caches.borrow_mut().offer_batch(key, (records, None));
         }
         segment.directory_mut().push(entry);
         if segment.summary.len >= target || segment.directory_mut().len() >= BATCHES_MAX {

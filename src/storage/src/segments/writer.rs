@@ -21,6 +21,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringmesh_ring::Time;
 
+use super::batch::Records;
+use super::directory::Entry;
 use super::files::{Files, to_usize};
 use super::format::Appender;
 use super::reader::{Pace, Reader};
@@ -156,6 +158,32 @@ impl Writer {
             self.shared.schedule(partition);
         }
         result
+    }
+
+    /// Appends a batch. Long bodies that are stored as they are become a write of their own,
+    /// because a second system call costs less than their copy into the buffer.
+    pub(super) fn append_batch(
+        &mut self,
+        summary: &mut Summary,
+        records: &Records,
+        bodies: &Bytes,
+        compress: bool,
+    ) -> Entry {
+        let encrypts = self.shared.files.sealer.for_file(summary.fingerprint).encrypts();
+        if compress || encrypts || bodies.len() < self.shared_bytes_min() {
+            return self.append(summary, |appender| appender.batch_of(records, bodies, compress));
+        }
+        let entry = self.append(summary, |appender| appender.batch_head(records, bodies));
+        self.flush();
+        self.push(Op::Write { file: summary.file, offset: summary.len, bytes: bodies.clone() });
+        summary.len += bodies.len() as u64;
+        entry
+    }
+
+    /// The length from which a body is worth sharing with the queue. No batch is closed later than
+    /// at this size, so such a body is alone in its batch.
+    pub(super) fn shared_bytes_min(&self) -> usize {
+        self.shared.options.batch_bytes * BATCHES_PER_SHARED_BODY_MIN
     }
 
     /// Like [`append`](Self::append), for a sealed segment, whose file may never grow again.
@@ -535,6 +563,7 @@ fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result
 }
 
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
+const BATCHES_PER_SHARED_BODY_MIN: usize = 4;
 const BATCHES_PER_WRITE_MIN: usize = 8;
 const BATCHES_PER_WRITE_MAX: usize = 16;
 /// A shorter write waits for more, because it is not worth an operation of the disk.
