@@ -25,7 +25,8 @@ pub(crate) enum InvalidState {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    let mut out = Vec::new();
+    // Most values are short, and growing from nothing would take several allocations.
+    let mut out = Vec::with_capacity(64);
     append(&mut out, value);
     out
 }

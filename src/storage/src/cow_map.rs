@@ -244,7 +244,8 @@ impl<'a> Cursor<'a> {
 
 /// The number of slots whose keys are at most `key`.
 fn count_up_to(slots: &[Slot], key: &[u8]) -> usize {
-    slots.partition_point(|slot| *slot.key <= *key)
+    // The first byte is the kind of a stream's key. It often decides, without a call of `memcmp`.
+    slots.partition_point(|slot| (slot.key.first(), &*slot.key) <= (key.first(), key))
 }
 
 /// Changes a value at or below `node`, which may end up with one slot too many or too few.

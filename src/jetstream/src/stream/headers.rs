@@ -1,8 +1,10 @@
 //! Parsing and writing of JetStream's message headers.
 
 use std::io::Write;
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use memchr::memmem::Finder;
 use ringmesh_proto::encode::{decimal, single_line};
 use ringmesh_proto::headers;
 use ringmesh_ring::WallTime;
@@ -123,10 +125,10 @@ fn canonical_rollup(value: &[u8]) -> &[u8] {
 
 /// Removes `Nats-Request-Info`, which service imports add and streams must not store.
 pub(crate) fn strip_request_info(message: &mut Delivered) {
-    const BEFORE: &[u8] = b"\r\nNats-Request-Info:";
+    static BEFORE: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\r\nNats-Request-Info:"));
     const EMPTY: &[u8] = b"NATS/1.0\r\n\r\n";
     let block = &message.body[..message.header_len as usize];
-    let Some(at) = memchr::memmem::find(block, BEFORE) else { return };
+    let Some(at) = BEFORE.find(block) else { return };
     let Some(len) = memchr::memmem::find(&block[at + 2..], b"\r\n") else { return };
     let left = [&block[..at], &block[at + 2 + len..]].concat();
     let left = if left == EMPTY { &[][..] } else { &left };
