@@ -310,7 +310,14 @@ impl Quotas {
         self.memory
     }
 
+    #[inline]
     fn usage(&self, account: AccountId) -> Rc<Usage> {
+        let known = self.accounts.borrow().get(account.index()).cloned().flatten();
+        known.unwrap_or_else(|| self.add_usage(account))
+    }
+
+    #[cold]
+    fn add_usage(&self, account: AccountId) -> Rc<Usage> {
         let mut accounts = self.accounts.borrow_mut();
         if accounts.len() <= account.index() {
             accounts.resize(account.index() + 1, None);

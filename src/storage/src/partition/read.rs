@@ -10,6 +10,7 @@ use crate::types::{Footprint, Lost, Meta, Pending, Scan, SubjectState, Totals, V
 
 impl Partition {
     /// The partition's counters. They need no I/O.
+    #[inline]
     pub fn totals(&self) -> Totals {
         self.state().messages.totals()
     }

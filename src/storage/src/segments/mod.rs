@@ -70,6 +70,7 @@ use crate::{Footprint, Lost, Message, Meta, Pending, Scan, Settings, Totals};
 pub(crate) struct Segments(Rc<RefCell<SegmentList>>);
 
 impl Segments {
+    #[inline]
     pub(crate) fn totals(&self) -> Totals {
         self.0.borrow().totals()
     }

@@ -110,6 +110,7 @@ impl SegmentList {
         }
     }
 
+    #[inline]
     pub(super) fn totals(&self) -> Totals {
         let Usage { messages, bytes, with_headers } = self.usage;
         let first_seq = self.segments.front().map_or(0, |segment| segment.summary.first);
