@@ -165,3 +165,19 @@ fn new_bodies_are_cached_only_while_the_partition_has_readers() {
     shard.run_until_idle();
     assert_eq!(shard.segments.read_body(1500, &mut Vec::new()), Ok(true));
 }
+
+#[test]
+fn long_bodies_are_written_without_a_copy() {
+    let mut shard = shard();
+    let long = bytes::Bytes::from(body(2, 100 << 10));
+    shard.segments.append(message(1, b"before"));
+    shard.segments.append_from(&message(2, &long), Some(&long));
+    shard.segments.append(message(3, b"after"));
+    assert!(!long.is_unique(), "the queue of writes shares it");
+    shard.checkpoint();
+    assert!(long.is_unique(), "nothing keeps it once it is written");
+
+    let mut shard = shard.lose_power();
+    assert_eq!(shard.verify().errors, []);
+    assert_eq!([1, 2, 3].map(|seq| shard.body(seq).unwrap()), [b"before", &long[..], b"after"]);
+}
