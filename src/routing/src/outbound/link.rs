@@ -673,7 +673,9 @@ impl Link {
         match self.wire.transport_mut() {
             Some(transport) if !transport.is_passthrough() => {
                 let unsealed = segments.iter().map(Segment::len).sum::<usize>();
-                let mut block = pool.block(unsealed);
+                // Without room for the headers of S2 chunks and TLS records, the last of them would
+                // reallocate and copy the whole block.
+                let mut block = pool.block(unsealed + unsealed / 512 + 64);
                 let slices = segments.iter().map(Segment::as_slice);
                 transport.seal(&mut pool.scratch, slices, &mut block);
                 self.queue.append_block(pool, block);

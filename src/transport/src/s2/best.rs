@@ -69,7 +69,7 @@ impl Best {
         let mut stride = Stride::<SKIP_SHIFT>::new();
         while at <= end {
             let Some(mut found) = chains.find(uncompressed, at, emitted, out.offset()) else {
-                at += stride.step(at);
+                at += 1 + stride.skip(at);
                 continue;
             };
             // Lazy matching: defer while the next position has a better match.
@@ -82,8 +82,8 @@ impl Best {
             }
             out.literal(uncompressed, emitted, found.start)?;
             out.copy(found.offset, found.length)?;
-            stride.on_match(found.start - emitted, found.length, found.start + found.length);
             emitted = found.start + found.length;
+            stride.on_match(found.length, emitted);
             // Add the positions inside the match to the chains, so that later input can match them.
             let insert_end = emitted.min(end + 1).min(at + 1 + INSERT_MAX);
             for position in at + 1..insert_end {
@@ -157,5 +157,5 @@ impl Chains<'_> {
 
 #[inline]
 const fn slot(word: u64) -> usize {
-    hash::<4, BITS>(word)
+    hash::<BITS>(word, 4)
 }

@@ -9,6 +9,8 @@
 //! The block comes from a peer, so every offset and length is checked. Invariant: a copy reads only
 //! earlier output of the same block.
 
+use std::hint::select_unpredictable;
+
 use ringmesh_base::varint::{self, VarintError};
 
 use super::S2Error;
@@ -29,51 +31,135 @@ pub(super) fn uncompressed_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2E
     }
 }
 
+/// What a copy's tag says. The tag's low two bits select a literal (0), or a copy whose offset
+/// takes 1, 2 or 4 more bytes.
+#[derive(Clone, Copy)]
+struct CopyTag {
+    /// Selects the offset's bytes from the four that follow the tag.
+    offset_mask: u32,
+    /// The bits of the offset that are in the tag itself.
+    offset_high: u16,
+    length: u8,
+    /// The size of the tag and the offset.
+    size: u8,
+}
+
+/// Each tag, read as a copy. That of a literal has the invalid offset zero.
+static COPY_TAGS: [CopyTag; 256] = {
+    let mut table = [CopyTag::new(0); 256];
+    let mut tag = u8::MAX;
+    while tag > 0 {
+        table[tag as usize] = CopyTag::new(tag);
+        tag -= 1;
+    }
+    table
+};
+
+impl CopyTag {
+    const fn new(tag: u8) -> Self {
+        let length = (tag >> 2) + 1;
+        match tag & 3 {
+            0 => Self { offset_mask: 0, offset_high: 0, length, size: 1 },
+            // The tag's top three bits are the high bits of an 11-bit offset. Its middle three bits
+            // are the length minus 4.
+            1 => {
+                let offset_high = (tag as u16 & 0xe0) << 3;
+                Self { offset_mask: 0xff, offset_high, length: (tag >> 2 & 7) + 4, size: 2 }
+            }
+            2 => Self { offset_mask: 0xffff, offset_high: 0, length, size: 3 },
+            _four => Self { offset_mask: u32::MAX, offset_high: 0, length, size: 5 },
+        }
+    }
+}
+
+/// How far a block has been decoded.
+struct Cursor {
+    read: usize,
+    written: usize,
+    /// The offset of the previous copy.
+    offset: usize,
+}
+
 /// Decodes the tags of a block, which must fill `uncompressed` exactly.
 pub(super) fn decode(tags: &[u8], uncompressed: &mut [u8]) -> Result<(), S2Error> {
-    let mut read = 0;
-    let mut written = 0;
     // Zero is an invalid offset, so a repeat before the first copy fails.
-    let mut offset = 0_usize;
-    while let Some(&tag) = tags.get(read) {
-        read += 1;
-        // The low two bits select a literal (0), or a copy whose offset takes 1, 2 or 4 more bytes.
-        let (length, extra) = match tag & 3 {
-            0 => {
-                let (length, extra) = literal_len(tag, tags, read)?;
-                read += extra;
-                copy_literal(tags, read, uncompressed, written, length)?;
-                read += length;
-                written += length;
-                continue;
-            }
-            1 => {
-                let low = usize::from(*tags.get(read).ok_or(S2Error::CorruptBlock)?);
-                // The tag's top three bits are the high bits of an 11-bit offset. Its middle three
-                // bits are the length minus 4.
-                let new_offset = (usize::from(tag & 0xe0) << 3) | low;
-                // S2's extension of Snappy: offset zero repeats the previous copy's offset.
-                if new_offset == 0 {
-                    repeat_len(tag, tags, read)?
-                } else {
-                    offset = new_offset;
-                    (usize::from(tag >> 2 & 7) + 4, 1)
-                }
-            }
-            2 => {
-                offset = read_le(tags, read, 2)?;
-                (usize::from(tag >> 2) + 1, 2)
-            }
-            _four => {
-                offset = read_le(tags, read, 4)?;
-                (usize::from(tag >> 2) + 1, 4)
-            }
-        };
-        read += extra;
-        copy_back(uncompressed, written, offset, length)?;
-        written += length;
+    let mut at = Cursor { read: 0, written: 0, offset: 0 };
+    loop {
+        at.decode_short(tags, uncompressed);
+        let Some(&tag) = tags.get(at.read) else { break };
+        at.decode_any(tag, tags, uncompressed)?;
     }
-    if written == uncompressed.len() { Ok(()) } else { Err(S2Error::CorruptBlock) }
+    if at.written == uncompressed.len() { Ok(()) } else { Err(S2Error::CorruptBlock) }
+}
+
+impl Cursor {
+    /// Decodes short literals and plain copies, and stops at any other element, at an invalid one,
+    /// or near the end of the block.
+    ///
+    /// These are nearly all elements, and branches on their kinds and lengths would often be
+    /// mispredicted. So each round takes a literal, which may be empty, and a copy, and moves fixed
+    /// numbers of bytes. The excess lands in output that later elements overwrite.
+    #[inline(always)]
+    fn decode_short(&mut self, tags: &[u8], uncompressed: &mut [u8]) {
+        const HALF: usize = 2 * WIDE;
+        while let Some(input) = tags.get(self.read..).and_then(<[u8]>::first_chunk::<HALF>)
+            && let Some(room) = uncompressed.get_mut(self.written..self.written + WIDE + 2 * HALF)
+        {
+            // A literal of at most 16 bytes has neither the low nor the high two bits of its tag.
+            let is_literal = input[0] & 0xc3 == 0;
+            let size = select_unpredictable(is_literal, usize::from(input[0] >> 2 & 15) + 2, 0);
+            room[..WIDE].copy_from_slice(&input[1..=WIDE]);
+            self.read += size;
+            self.written += size - usize::from(is_literal);
+
+            let Some(&[tag, a, b, c, d]) = input[size..].first_chunk() else { return };
+            let copy = COPY_TAGS[usize::from(tag)];
+            let low = u32::from_le_bytes([a, b, c, d]) & copy.offset_mask;
+            let offset = (low | u32::from(copy.offset_high)) as usize;
+            let length = usize::from(copy.length);
+            if offset < length || offset > self.written {
+                return;
+            }
+            let from = self.written - offset;
+            uncompressed.copy_within(from..from + HALF, self.written);
+            if length > HALF {
+                uncompressed.copy_within(from + HALF..from + 2 * HALF, self.written + HALF);
+            }
+            self.offset = offset;
+            self.read += usize::from(copy.size);
+            self.written += length;
+        }
+    }
+
+    /// Decodes the element that begins with `tag`.
+    #[inline(always)]
+    fn decode_any(&mut self, tag: u8, tags: &[u8], uncompressed: &mut [u8]) -> Result<(), S2Error> {
+        let after_tag = self.read + 1;
+        let (length, extra) = if tag & 3 == 0 {
+            let (length, extra) = literal_len(tag, tags, after_tag)?;
+            let from = tags.get(after_tag + extra..after_tag + extra + length);
+            let to = uncompressed.get_mut(self.written..self.written + length);
+            let (from, to) = from.zip(to).ok_or(S2Error::CorruptBlock)?;
+            to.copy_from_slice(from);
+            (length, extra + length)
+        } else {
+            let copy = COPY_TAGS[usize::from(tag)];
+            let extra = usize::from(copy.size) - 1;
+            let offset = read_le(tags, after_tag, extra)? | usize::from(copy.offset_high);
+            // S2's extension of Snappy: a short offset of zero repeats the previous copy's offset.
+            let (length, extra) = if offset == 0 && extra == 1 {
+                repeat_len(tag, tags, after_tag)?
+            } else {
+                self.offset = offset;
+                (usize::from(copy.length), extra)
+            };
+            copy_back(uncompressed, self.written, self.offset, length)?;
+            (length, extra)
+        };
+        self.read = after_tag + extra;
+        self.written += length;
+        Ok(())
+    }
 }
 
 /// A literal's length and how many bytes after the tag it takes.
@@ -105,28 +191,6 @@ fn repeat_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Err
 fn read_le(tags: &[u8], at: usize, bytes: usize) -> Result<usize, S2Error> {
     let field = tags.get(at..at + bytes).ok_or(S2Error::CorruptBlock)?;
     Ok(field.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
-}
-
-#[inline]
-fn copy_literal(
-    tags: &[u8],
-    read: usize,
-    uncompressed: &mut [u8],
-    written: usize,
-    length: usize,
-) -> Result<(), S2Error> {
-    // Most literals are short, and moving a fixed number of bytes is cheaper than an exact copy.
-    if length <= WIDE
-        && let Some(from) = tags.get(read..read + WIDE)
-        && let Some(to) = uncompressed.get_mut(written..written + WIDE)
-    {
-        to.copy_from_slice(from);
-        return Ok(());
-    }
-    let from = tags.get(read..read + length).ok_or(S2Error::CorruptBlock)?;
-    let to = uncompressed.get_mut(written..written + length).ok_or(S2Error::CorruptBlock)?;
-    to.copy_from_slice(from);
-    Ok(())
 }
 
 #[inline]

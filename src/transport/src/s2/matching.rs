@@ -33,13 +33,22 @@ pub(super) const fn low_half(word: u64) -> u32 {
     word as u32
 }
 
-/// Bits of a multiplicative hash over the low `BYTES` bytes of a word.
+/// Bits of a multiplicative hash over the low `bytes` bytes of a word.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "a hash has few bits")]
-pub(super) const fn hash<const BYTES: u32, const BITS: u32>(word: u64) -> usize {
+pub(super) const fn hash<const BITS: u32>(word: u64, bytes: u32) -> usize {
     /// An odd multiplier with well-mixed bits.
     const SPREAD: u64 = 0x9e37_79b1_85eb_ca87;
-    ((word << (64 - 8 * BYTES)).wrapping_mul(SPREAD) >> (64 - BITS)) as usize
+    // The shift pushes the other bytes out of the product. Applied to the multiplier instead of the
+    // word, it is done once for a block.
+    (word.wrapping_mul(SPREAD << (64 - 8 * bytes)) >> (64 - BITS)) as usize
+}
+
+/// The input from `at` on, as far as one step of a search reads it. `None` near the end of the
+/// block.
+#[inline(always)]
+pub(super) fn lookahead(source: &[u8], at: usize) -> Option<&[u8; 16]> {
+    source.get(at..)?.first_chunk()
 }
 
 /// The length of the common prefix at positions `earlier` and `later`.
@@ -107,34 +116,37 @@ pub(super) fn common_before(source: &[u8], earlier: usize, later: usize, floor: 
 
 /// Lets a search skip ahead in input that does not compress.
 ///
-/// The step grows by one for every `1 << SHIFT` bytes since the last match that was worth its
-/// literal. Encrypted payloads have a match in every control line, but save too little to be sent
-/// compressed. If each such match reset the step, they would be the most expensive input of all.
+/// The search skips one byte for every `1 << SHIFT` bytes of input that its matches have not paid
+/// for. Encrypted payloads have a match in every control line, but save too little to be sent
+/// compressed. If each such match ended the skipping, they would be the most expensive input.
 pub(super) struct Stride<const SHIFT: u32> {
-    /// Where the step was one.
-    origin: usize,
+    /// The position up to which the matches have saved enough to be worth sending.
+    paid: usize,
 }
 
 impl<const SHIFT: u32> Stride<SHIFT> {
-    /// With larger steps, a search would miss where the input becomes compressible again.
-    const STEP_MAX: usize = 128;
+    /// With longer skips, a search would miss where the input becomes compressible again.
+    const SKIP_MAX: usize = 64;
+
+    /// What a match usually takes in the output.
+    const COPY_BYTES: usize = 3;
 
     pub(super) const fn new() -> Self {
-        Self { origin: 0 }
+        Self { paid: 0 }
     }
 
-    /// How far to advance from `at`, where nothing has matched.
+    /// How many bytes to pass over after a step from `at` that has found nothing.
     #[inline(always)]
-    pub(super) fn step(&self, at: usize) -> usize {
-        Self::STEP_MAX.min(1 + ((at - self.origin) >> SHIFT))
+    pub(super) fn skip(&self, at: usize) -> usize {
+        Self::SKIP_MAX.min((at - self.paid) >> SHIFT)
     }
 
-    /// Notes a match of `length` bytes that ends at `end`, and follows `literal` unmatched bytes.
+    /// Notes a match of at least four bytes that ends at `end`.
     #[inline(always)]
-    pub(super) const fn on_match(&mut self, literal: usize, length: usize, end: usize) {
-        if literal <= length * SAVING_DIVISOR {
-            self.origin = end;
-        }
+    pub(super) fn on_match(&mut self, length: usize, end: usize) {
+        // The debt is limited, or a long stretch of noise would spoil the text behind it.
+        let paid = self.paid.max(end.saturating_sub(Self::SKIP_MAX << SHIFT));
+        self.paid = end.min(paid + (length - Self::COPY_BYTES) * SAVING_DIVISOR);
     }
 }
 
@@ -236,11 +248,35 @@ impl<const SIZE: usize> BlockTable<'_, SIZE> {
         self.set(hash, position);
         last
     }
+
+    /// Stores the position `at + step`, and returns a candidate for it that lies before `at`.
+    ///
+    /// If the table has no such position, the candidate is `at - 1`. That avoids a branch, and is
+    /// safe because the bytes are compared anyway.
+    #[inline(always)]
+    pub(super) fn probe(&mut self, hash: usize, at: usize, step: usize) -> usize {
+        self.swap(hash, at + step).min(at - 1)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_matches_that_pay_for_their_literals_end_the_skipping() {
+        let skip_after = |message: usize| {
+            let mut stride = Stride::<6>::new();
+            // A control line, which a changing digit splits into two matches.
+            for end in (1..=20).map(|count| count * message) {
+                stride.on_match(18, end - 14);
+                stride.on_match(13, end);
+            }
+            stride.skip(20 * message)
+        };
+        assert_eq!(skip_after(300), 0);
+        assert!(skip_after(1050) > 32);
+    }
 
     /// The base runs out whenever a shard has compressed 4 GiB.
     #[test]

@@ -10,6 +10,8 @@
 //!
 //! A longer match is written as a short copy followed by a repeat.
 
+use std::hint::select_unpredictable;
+
 /// Writes one block's tags.
 ///
 /// Invariant: `at` never exceeds `limit`, and `limit` plus [`SLACK`] lies within the buffer.
@@ -92,7 +94,9 @@ impl<'a> Writer<'a> {
         if self.at > self.limit {
             return Err(Incompressible);
         }
-        if offset != self.offset && offset < 1 << 16 && length <= 64 {
+        // With a small offset, a repeat of this length is no shorter than a copy.
+        let gains_by_repeat = (offset == self.offset) & (offset >= 1 << 11);
+        if length <= 64 && !gains_by_repeat {
             let (word, bytes) = short_copy(offset as u64, length as u64);
             self.at = put(self.bytes, self.at, word, bytes);
         } else {
@@ -118,14 +122,16 @@ fn long_literal(out: &mut [u8], at: usize, literal: &[u8]) -> usize {
     at + literal.len()
 }
 
-/// A copy of up to 64 bytes from an offset of up to two bytes, and how many bytes it takes.
+/// A copy of 4 to 64 bytes, and how many bytes it takes.
 #[inline(always)]
-const fn short_copy(offset: u64, length: u64) -> (u64, usize) {
-    if length <= 11 && offset < 1 << 11 {
-        (1 | (length - 4) << 2 | (offset >> 8) << 5 | (offset & 0xff) << 8, 2)
-    } else {
-        (2 | (length - 1) << 2 | offset << 8, 3)
-    }
+fn short_copy(offset: u64, length: u64) -> (u64, usize) {
+    // The form changes from copy to copy, so a branch would often be mispredicted.
+    let is_far = offset >= 1 << 16;
+    let wide =
+        (2 | u64::from(is_far) | (length - 1) << 2 | offset << 8, 3 + 2 * usize::from(is_far));
+    let narrow = 1 | (length - 4) << 2 | (offset >> 8) << 5 | (offset & 0xff) << 8;
+    let is_narrow = (length <= 11) & (offset < 1 << 11);
+    (select_unpredictable(is_narrow, narrow, wide.0), select_unpredictable(is_narrow, 2, wide.1))
 }
 
 /// Writes a match of any length, and returns the new position. `last` is the previous copy's
@@ -135,29 +141,18 @@ const fn short_copy(offset: u64, length: u64) -> (u64, usize) {
 /// offset is the same as before, the whole match is a repeat.
 #[inline(never)]
 fn any_copy(out: &mut [u8], mut at: usize, last: usize, offset: usize, length: usize) -> usize {
-    let first = if offset == last {
-        0
-    } else if offset >= 1 << 16 {
-        // A repeat has at least four bytes, so the first copy must not leave a remainder of one to
-        // three.
-        let first = if length > 64 && length < 68 { length - 4 } else { length.min(64) };
-        at = put(out, at, 3 | (first as u64 - 1) << 2 | (offset as u64) << 8, 5);
-        first
-    } else {
-        // A repeat covers the rest of a match above 64 bytes. With a small offset, a copy of 8
-        // bytes gets the short encoding. Otherwise we copy 60 bytes, which leaves the repeat at
-        // least the four bytes that it needs.
-        let first = if length <= 64 {
-            length
-        } else if offset < 1 << 11 {
-            8
-        } else {
-            60
-        };
+    let first = match length {
+        _ if offset == last => 0,
+        ..=64 => length,
+        // With a small offset, a copy of 8 bytes gets the short encoding.
+        _ if offset < 1 << 11 => 8,
+        // This leaves the repeat at least the four bytes that it needs.
+        _ => 60,
+    };
+    if first > 0 {
         let (word, bytes) = short_copy(offset as u64, first as u64);
         at = put(out, at, word, bytes);
-        first
-    };
+    }
     if length > first { repeat(out, at, offset as u64, length as u64 - first as u64) } else { at }
 }
 

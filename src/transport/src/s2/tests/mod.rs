@@ -119,6 +119,14 @@ fn control_lines_compress_between_small_encrypted_payloads() {
 }
 
 #[test]
+fn a_small_flush_gains_from_matches_of_four_bytes() {
+    let mut random = fastrand::Rng::with_seed(8);
+    let mut word = |_| [*b"word", [random.u8(..), random.u8(..), random.u8(..), random.u8(..)]];
+    let text: Vec<u8> = (0..120).flat_map(&mut word).flatten().collect();
+    assert!(seal(Level::Fast, &text).len() < text.len());
+}
+
+#[test]
 fn the_search_recovers_after_input_that_does_not_compress() {
     let encrypted = encrypted_messages(200, 2000);
     let text = messages(2000, 6);

@@ -135,6 +135,63 @@ fn accepts_all_valid_encodings() {
     check(&stream(&[block(&[0, b'x', 40 << 2 | 2, 1, 0], &[b'x'; 42])]), &[b'x'; 42]);
 }
 
+/// Appends a random element to `tags`, and its meaning to `text`. `offset` is the last copy's.
+fn push_element(
+    random: &mut fastrand::Rng,
+    tags: &mut Vec<u8>,
+    text: &mut Vec<u8>,
+    offset: &mut u32,
+) {
+    let kind = if text.is_empty() { 0 } else { random.u8(..5) };
+    if kind == 0 || (kind == 4 && *offset == 0) {
+        let field = random.u8(..24);
+        let literal: Vec<_> = (0..=field).map(|_| random.u8(..)).collect();
+        tags.push(field << 2);
+        tags.extend(&literal);
+        return text.extend(literal);
+    }
+    if kind != 4 {
+        let reach = [80, 2047][random.usize(..2)];
+        *offset = random.u32(1..=u32::try_from(text.len()).unwrap().min(reach));
+    }
+    let [a, b, c, d] = offset.to_le_bytes();
+    let (short, long) = (random.u8(4..=8), random.u8(1..=64));
+    let (element, length) = match kind {
+        1 => (vec![1 | (short - 4) << 2 | b << 5, a], short),
+        2 => (vec![2 | (long - 1) << 2, a, b], long),
+        3 => (vec![3 | (long - 1) << 2, a, b, c, d], long),
+        _repeat => (vec![1 | (short - 4) << 2, 0], short),
+    };
+    tags.extend(element);
+    (0..length).for_each(|_| text.push(text[text.len() - *offset as usize]));
+}
+
+/// The decoder treats the middle of a block differently from its end, and short elements
+/// differently from long ones.
+#[test]
+fn elements_mean_the_same_anywhere_in_a_block() {
+    for seed in 0..300 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let (mut tags, mut text, mut offset) = (Vec::new(), Vec::new(), 0);
+        let mut starts = Vec::new();
+        for _ in 0..random.usize(1..150) {
+            starts.push((tags.len(), text.len()));
+            push_element(&mut random, &mut tags, &mut text, &mut offset);
+        }
+        assert!(open(&stream(&[block(&tags, &text)]), &[]).as_ref() == Ok(&text), "seed {seed}");
+
+        // Four bytes from just before the block, and from offset zero.
+        let (read, written) = starts[random.usize(..starts.len())];
+        text.extend([0; 4]);
+        for invalid in [written + 1, 0] {
+            let [a, b, ..] = invalid.to_le_bytes();
+            let tags = [&tags[..read], &[2 | 3 << 2, a, b], &tags[read..]].concat();
+            let opened = open(&stream(&[block(&tags, &text)]), &[]);
+            assert_eq!(opened, Err(S2Error::CorruptBlock), "seed {seed}");
+        }
+    }
+}
+
 #[test]
 fn rejects_invalid_streams() {
     let check = |wire: &[u8], expected: S2Error| {
