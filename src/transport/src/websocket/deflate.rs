@@ -2,6 +2,9 @@
 //!
 //! Without context takeover, each message is compressed on its own. No state lasts from one message
 //! to the next, so all connections of a shard can share one compressor and one decompressor.
+//! Equal messages also have equal output, so a fan-out need not compress for each subscriber.
+
+use std::collections::VecDeque;
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
@@ -13,6 +16,10 @@ const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
 const END: [u8; 5] = [1, 0, 0, 0xff, 0xff];
 /// Buffer capacity retained between messages.
 const KEPT_MAX: usize = 512 << 10;
+/// How many messages are remembered: more than one connection seals before the next has its turn.
+const RECENT_MAX: usize = 8;
+/// The longest message that is remembered. Connections seal their output in shorter pieces.
+const RECENT_BYTES_MAX: usize = 64 << 10;
 
 /// Lazily allocated DEFLATE state and buffers.
 #[derive(Default)]
@@ -22,12 +29,40 @@ pub struct Deflate {
     /// The message to compress. The caller fills this before it calls `deflate`.
     pub(super) uncompressed: Vec<u8>,
     compressed: Vec<u8>,
+    /// The latest messages, oldest first.
+    recent: VecDeque<Recent>,
+}
+
+/// A message that has been compressed.
+#[derive(Default)]
+struct Recent {
+    uncompressed: Vec<u8>,
+    compressed: Vec<u8>,
 }
 
 impl Deflate {
     /// Compresses `uncompressed`. Returns `None` if the compressor has not finished, in which case
     /// the message must be sent as it is.
     pub(super) fn deflate(&mut self) -> Option<&[u8]> {
+        let is_same = |recent: &Recent| recent.uncompressed == self.uncompressed;
+        if let Some(at) = self.recent.iter().position(is_same) {
+            return Some(&self.recent[at].compressed);
+        }
+        let len = self.run_compressor()?;
+        let compressed = &self.compressed[..len];
+        if self.uncompressed.len() <= RECENT_BYTES_MAX {
+            let oldest =
+                if self.recent.len() == RECENT_MAX { self.recent.pop_front() } else { None };
+            let mut recent = oldest.unwrap_or_default();
+            self.uncompressed.clone_into(&mut recent.uncompressed);
+            compressed.clone_into(&mut recent.compressed);
+            self.recent.push_back(recent);
+        }
+        Some(compressed)
+    }
+
+    /// Fills `compressed`, and returns the length of the message in it.
+    fn run_compressor(&mut self) -> Option<usize> {
         let compress =
             self.compress.get_or_insert_with(|| Compress::new(Compression::fast(), false));
         compress.reset();
@@ -42,7 +77,7 @@ impl Deflate {
             .ok()?;
         let is_whole =
             compress.total_in() == len as u64 && self.compressed.len() < self.compressed.capacity();
-        self.compressed.strip_suffix(&TAIL).filter(|_| is_whole)
+        self.compressed.strip_suffix(&TAIL).filter(|_| is_whole).map(<[u8]>::len)
     }
 
     /// Decompresses a message into `uncompressed`. Fails if it exceeds `max` bytes.
@@ -90,5 +125,44 @@ impl Deflate {
         self.compressed.clear();
         self.uncompressed.shrink_to(KEPT_MAX);
         self.compressed.shrink_to(KEPT_MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn deflate(state: &mut Deflate, text: &[u8]) -> Vec<u8> {
+        state.uncompressed = text.to_vec();
+        let compressed = state.deflate().unwrap().to_vec();
+        state.trim();
+        compressed
+    }
+
+    #[test]
+    fn a_batch_is_compressed_once_for_all_subscribers() {
+        let mut state = Deflate::default();
+        let batch: Vec<_> = (0..6).map(|piece| vec![piece; 48 << 10]).collect();
+        let first: Vec<_> = batch.iter().map(|piece| deflate(&mut state, piece)).collect();
+        state.compress = None;
+        let second: Vec<_> = batch.iter().map(|piece| deflate(&mut state, piece)).collect();
+        assert!(first == second && state.compress.is_none());
+    }
+
+    #[test]
+    fn similar_messages_get_their_own_output() {
+        let mut state = Deflate::default();
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..200 {
+            let len = [100, 100, 100, 101, RECENT_BYTES_MAX + 1][random.usize(..5)];
+            let mut text = vec![b'x'; len];
+            text[len - 1] = random.u8(..6);
+            let compressed = deflate(&mut state, &text);
+            let mut back = Vec::new();
+            state.inflate(compressed, &mut back, len).unwrap();
+            assert!(back == text);
+            assert!(state.recent.len() <= RECENT_MAX);
+            assert!(state.recent.iter().all(|kept| kept.uncompressed.len() <= RECENT_BYTES_MAX));
+        }
     }
 }
