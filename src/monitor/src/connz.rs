@@ -370,7 +370,7 @@ impl Page {
         let mut subscriptions = if self.params.subs == Subs::No {
             BTreeMap::new()
         } else {
-            subscriptions_of(source, &listed).await
+            subscriptions_of(source, &listed, self.params.subs).await
         };
         let entry = |report: ConnectionReport| {
             let subs = subscriptions.remove(&report.cid).unwrap_or_default();
@@ -384,16 +384,16 @@ impl Page {
 async fn subscriptions_of(
     source: &dyn Source,
     connections: &[ConnectionReport],
-) -> BTreeMap<u64, Vec<SubscriptionReport>> {
+    subs: Subs,
+) -> BTreeMap<u64, SubscriptionLists> {
     let open = connections.iter().filter(|c| c.end.is_none() && c.subscriptions > 0);
-    let mut found: BTreeMap<u64, Vec<SubscriptionReport>> =
-        open.map(|c| (c.cid, Vec::new())).collect();
+    let mut found: BTreeMap<_, _> = open.map(|c| (c.cid, SubscriptionLists::default())).collect();
     if found.is_empty() {
         return found;
     }
     gather::subscriptions(source, |subscription| {
-        if let Some(list) = found.get_mut(&subscription.cid) {
-            list.push(subscription);
+        if let Some(lists) = found.get_mut(&subscription.cid) {
+            lists.push(subscription, subs, SubscriptionDetail::without_account);
         }
     })
     .await;
@@ -496,7 +496,7 @@ struct Connection {
 impl Connection {
     fn new(
         report: ConnectionReport,
-        open_subscriptions: Vec<SubscriptionReport>,
+        mut lists: SubscriptionLists,
         params: &Params,
         clocks: Clocks,
     ) -> Self {
@@ -504,8 +504,10 @@ impl Connection {
         let auth_fields = AuthFields::of(&report, params.auth);
         let tls = report.tls.map(|tls| *tls).unwrap_or_default();
         let closed = report.closed_subscriptions.as_deref().map(Vec::as_slice).unwrap_or_default();
-        let (subscriptions_list, subscriptions_list_detail) =
-            lists(open_subscriptions, closed, params.subs);
+        // nats-server includes the account only in the details of closed connections.
+        for subscription in closed.iter().filter(|_| params.subs != Subs::No) {
+            lists.push(subscription.clone(), params.subs, SubscriptionDetail::new);
+        }
         Self {
             cid: report.cid,
             kind: report.kind.name(),
@@ -542,8 +544,8 @@ impl Connection {
             },
             authorized_user: auth_fields.authorized_user,
             account: auth_fields.account,
-            subscriptions_list,
-            subscriptions_list_detail,
+            subscriptions_list: lists.subjects,
+            subscriptions_list_detail: lists.details,
             issuer_key: auth_fields.issuer_key,
             name_tag: auth_fields.name_tag,
             tags: if params.auth { report.tags } else { Vec::new() },
@@ -599,22 +601,25 @@ impl AuthFields {
     }
 }
 
-/// Returns `subscriptions_list` and `subscriptions_list_detail`; at most one is non-empty. Like
-/// nats-server, includes the account only in the details of closed connections.
-fn lists(
-    open: Vec<SubscriptionReport>,
-    closed: &[SubscriptionReport],
-    subs: Subs,
-) -> (Vec<String>, Vec<SubscriptionDetail>) {
-    let closed = closed.iter().cloned();
-    match subs {
-        Subs::No => (Vec::new(), Vec::new()),
-        Subs::Subjects => {
-            (open.into_iter().chain(closed).map(|sub| sub.subject).collect(), Vec::new())
-        }
-        Subs::Detail => {
-            let open = open.into_iter().map(SubscriptionDetail::without_account);
-            (Vec::new(), open.chain(closed.map(SubscriptionDetail::new)).collect())
+/// A connection's `subscriptions_list` and `subscriptions_list_detail`; at most one is non-empty.
+#[derive(Default)]
+struct SubscriptionLists {
+    subjects: Vec<String>,
+    details: Vec<SubscriptionDetail>,
+}
+
+impl SubscriptionLists {
+    /// Keeps as much of the report as `subs` asks for.
+    fn push(
+        &mut self,
+        report: SubscriptionReport,
+        subs: Subs,
+        detail: fn(SubscriptionReport) -> SubscriptionDetail,
+    ) {
+        match subs {
+            Subs::No => {}
+            Subs::Subjects => self.subjects.push(report.subject),
+            Subs::Detail => self.details.push(detail(report)),
         }
     }
 }

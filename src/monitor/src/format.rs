@@ -13,7 +13,8 @@ pub(super) use ringmesh_base::duration::show as duration;
 /// JSON indented by two spaces, with HTML metacharacters escaped.
 pub(super) fn json(value: &impl Serialize) -> String {
     let mut json = Json::new();
-    serde_json::to_writer_pretty(&mut json, value).expect(SERIALIZABLE);
+    let mut serializer = serde_json::Serializer::with_formatter(&mut json, Indented::default());
+    value.serialize(&mut serializer).expect(SERIALIZABLE);
     json.finish()
 }
 
@@ -91,6 +92,83 @@ impl io::Write for Json {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// The layout of serde_json's `PrettyFormatter`, which makes a write for each level of each line's
+/// indentation. This one has the whole separator ready.
+struct Indented {
+    /// What stands between two values at the current depth.
+    separator: Vec<u8>,
+    /// Whether the current array or object has a value yet.
+    has_value: bool,
+}
+
+impl Default for Indented {
+    fn default() -> Self {
+        Self { separator: b",\n".to_vec(), has_value: false }
+    }
+}
+
+impl Indented {
+    const INDENT: &[u8] = b"  ";
+
+    fn open<W: ?Sized + io::Write>(&mut self, out: &mut W, bracket: u8) -> io::Result<()> {
+        self.separator.extend_from_slice(Self::INDENT);
+        self.has_value = false;
+        out.write_all(&[bracket])
+    }
+
+    fn close<W: ?Sized + io::Write>(&mut self, out: &mut W, bracket: u8) -> io::Result<()> {
+        self.separator.truncate(self.separator.len() - Self::INDENT.len());
+        if std::mem::replace(&mut self.has_value, true) {
+            out.write_all(&self.separator[1..])?;
+        }
+        out.write_all(&[bracket])
+    }
+
+    #[inline]
+    fn begin_line<W: ?Sized + io::Write>(&mut self, out: &mut W, is_first: bool) -> io::Result<()> {
+        self.has_value = true;
+        out.write_all(&self.separator[usize::from(is_first)..])
+    }
+}
+
+impl serde_json::ser::Formatter for Indented {
+    fn begin_array<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.open(out, b'[')
+    }
+
+    fn end_array<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.close(out, b']')
+    }
+
+    fn begin_array_value<W: ?Sized + io::Write>(
+        &mut self,
+        out: &mut W,
+        first: bool,
+    ) -> io::Result<()> {
+        self.begin_line(out, first)
+    }
+
+    fn begin_object<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.open(out, b'{')
+    }
+
+    fn end_object<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        self.close(out, b'}')
+    }
+
+    fn begin_object_key<W: ?Sized + io::Write>(
+        &mut self,
+        out: &mut W,
+        first: bool,
+    ) -> io::Result<()> {
+        self.begin_line(out, first)
+    }
+
+    fn begin_object_value<W: ?Sized + io::Write>(&mut self, out: &mut W) -> io::Result<()> {
+        out.write_all(b": ")
     }
 }
 
@@ -201,6 +279,13 @@ mod tests {
     #[test]
     fn json_escapes_html_metacharacters() {
         assert_eq!(json_compact(&"a<b>&c\u{2028}µ\n"), r#""a\u003cb\u003e\u0026c\u2028µ\n""#);
+    }
+
+    #[test]
+    fn the_layout_is_that_of_serde_json() {
+        let value =
+            serde_json::json!({ "a": [], "b": [{}, [[1, 2], []], { "c": { "d": {} } }], "e": 1 });
+        assert_eq!(json(&value), serde_json::to_string_pretty(&value).unwrap());
     }
 
     #[test]

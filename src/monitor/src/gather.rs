@@ -49,7 +49,7 @@ pub(super) async fn subscriptions_and_shadows(
     mut visit: impl FnMut(SubscriptionReport),
 ) {
     let request = |slots| ReportRequest { subscriptions: Some(slots), ..ReportRequest::default() };
-    scan(source, request, |report| {
+    scan_slices(source, SUBSCRIPTION_SLICE_SLOTS, request, |report| {
         report.subscriptions.into_iter().for_each(&mut visit);
         report.subscription_slots
     })
@@ -63,7 +63,7 @@ pub(super) async fn remote_subscriptions(
 ) -> BTreeMap<u64, Vec<SubscriptionReport>> {
     let mut found = BTreeMap::<u64, Vec<_>>::new();
     let request = |slots| ReportRequest { route_subscriptions: Some(slots), ..Default::default() };
-    scan(source, request, |report| {
+    scan_slices(source, SUBSCRIPTION_SLICE_SLOTS, request, |report| {
         let wanted = report.route_subscriptions.into_iter().filter(&is_wanted);
         for subscription in wanted {
             found.entry(subscription.cid).or_default().push(subscription);
@@ -79,11 +79,20 @@ pub(super) async fn remote_subscriptions(
 pub(super) async fn scan(
     source: &dyn Source,
     request: impl Fn(Slots) -> ReportRequest,
+    visit: impl FnMut(ShardReport) -> u32,
+) {
+    scan_slices(source, SLICE_SLOTS, request, visit).await;
+}
+
+async fn scan_slices(
+    source: &dyn Source,
+    slice_slots: u32,
+    request: impl Fn(Slots) -> ReportRequest,
     mut visit: impl FnMut(ShardReport) -> u32,
 ) {
     let mut from = 0;
     loop {
-        let slots = Slots { from, to: from.saturating_add(SLICE_SLOTS) };
+        let slots = Slots { from, to: from.saturating_add(slice_slots) };
         let reports = source.reports(request(slots)).await;
         let end = reports.into_iter().map(&mut visit).max().unwrap_or(0);
         if end <= slots.to {
@@ -95,3 +104,7 @@ pub(super) async fn scan(
 
 /// Slots scanned per request, which takes a shard some tens of microseconds.
 const SLICE_SLOTS: u32 = 128;
+
+/// The same for subscriptions. Their reports are so small that, in shorter slices, waking the
+/// threads would cost more than the reports.
+const SUBSCRIPTION_SLICE_SLOTS: u32 = 512;
