@@ -139,16 +139,19 @@ pub(crate) fn write(out: &mut Vec<u8>, value: &impl Serialize) {
         out.truncate(from);
         return;
     }
-    if out[from..].iter().any(|byte| matches!(byte, b'<' | b'>' | b'&')) {
-        let unescaped = out.split_off(from);
-        for byte in unescaped {
-            match byte {
-                b'<' => out.extend_from_slice(br"\u003c"),
-                b'>' => out.extend_from_slice(br"\u003e"),
-                b'&' => out.extend_from_slice(br"\u0026"),
-                other => out.push(other),
-            }
+    if let Some(first) = memchr::memchr3(b'<', b'>', b'&', &out[from..]) {
+        let unescaped = out.split_off(from + first);
+        let mut copied = 0;
+        for at in memchr::memchr3_iter(b'<', b'>', b'&', &unescaped) {
+            out.extend_from_slice(&unescaped[copied..at]);
+            out.extend_from_slice(match unescaped[at] {
+                b'<' => br"\u003c",
+                b'>' => br"\u003e",
+                _ampersand => br"\u0026",
+            });
+            copied = at + 1;
         }
+        out.extend_from_slice(&unescaped[copied..]);
     }
 }
 
@@ -296,6 +299,9 @@ mod tests {
 
     #[test]
     fn responses_escape_html_characters() {
+        let mut appended = b"<".to_vec();
+        write(&mut appended, &"<<a&b>c");
+        assert_eq!(appended, br#"<"\u003c\u003ca\u0026b\u003ec""#);
         let mut out = Vec::new();
         write(&mut out, &("a.>", Stamp::default(), Stamp::from_unix_nanos(1_500_000_000)));
         let expected = r#"["a.\u003e","0001-01-01T00:00:00Z","1970-01-01T00:00:01.5Z"]"#;
