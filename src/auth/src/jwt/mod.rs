@@ -174,7 +174,7 @@ impl<C: Claims> Jwt<C> {
         if is_post_quantum(&body.sub) {
             return Err(JwtError::PostQuantum);
         }
-        if !is_public_key(&body.sub, &[C::SUBJECT]) || !is_public_key(&body.iss, C::ISSUERS) {
+        if !has_key_form(&body.sub, &[C::SUBJECT]) || !has_key_form(&body.iss, C::ISSUERS) {
             return Err(JwtError::Key);
         }
         Ok(Self {
@@ -197,6 +197,12 @@ impl<C: Claims> Jwt<C> {
 #[must_use]
 pub fn is_public_key(text: &str, prefixes: &[char]) -> bool {
     text.starts_with(prefixes) && KeyPair::from_public_key(text).is_ok()
+}
+
+/// Whether `text` has one of these prefixes, and the length and checksum of a public nkey. Finding
+/// its point on the curve takes far longer, and happens anyway when the key verifies a signature.
+fn has_key_form(text: &str, prefixes: &[char]) -> bool {
+    text.starts_with(prefixes) && nkeys::from_public_key(text).is_ok()
 }
 
 /// Whether `text` has the form of a post-quantum nkey, or of its id or seed: the letter of its
