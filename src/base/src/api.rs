@@ -238,14 +238,24 @@ pub struct Endpoint {
     pub scope: Scope,
     /// The endpoint's handler.
     pub operation: Operation,
+    /// The length of the pattern up to its first wildcard.
+    literal_len: usize,
+}
+
+const fn endpoint(pattern: &'static str, scope: Scope, operation: Operation) -> Endpoint {
+    let mut literal_len = 0;
+    while literal_len < pattern.len() && !matches!(pattern.as_bytes()[literal_len], b'*' | b'>') {
+        literal_len += 1;
+    }
+    Endpoint { pattern, scope, operation, literal_len }
 }
 
 const fn jetstream(pattern: &'static str, scope: Scope, op: JsOp) -> Endpoint {
-    Endpoint { pattern, scope, operation: Operation::JetStream(op) }
+    endpoint(pattern, scope, Operation::JetStream(op))
 }
 
 const fn system(pattern: &'static str, scope: Scope, op: SysOp) -> Endpoint {
-    Endpoint { pattern, scope, operation: Operation::System(op) }
+    endpoint(pattern, scope, Operation::System(op))
 }
 
 /// Every API. The table is searched in order, so the data path comes first.
@@ -365,11 +375,15 @@ impl Call<'_> {
 
 impl Endpoint {
     fn capture<'a>(&'static self, subject: &'a str) -> Option<Call<'a>> {
+        let (literal, pattern) = self.pattern.as_bytes().split_at(self.literal_len);
+        if !subject.as_bytes().starts_with(literal) {
+            return None;
+        }
         let mut names = [None; 2];
         let mut free_names = names.iter_mut();
         // Patterns are ASCII and a name ends at a dot, so `at` is always a character boundary.
-        let mut at = 0;
-        for expected in self.pattern.bytes() {
+        let mut at = literal.len();
+        for &expected in pattern {
             let rest = &subject.as_bytes()[at..];
             let first = *rest.first()?;
             match expected {
