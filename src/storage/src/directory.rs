@@ -29,7 +29,7 @@ use ringmesh_ring::{Errno, Op};
 use crate::crc;
 use crate::error::{Error, Result};
 use crate::frame::{Codec, FILE_HEADER, FileKind};
-use crate::io::{Fs, Io, IoBound};
+use crate::io::{Access, Fs, Io, IoBound};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
 use crate::{Options, PartitionId, completeness, conversion, segments};
@@ -238,7 +238,11 @@ impl Directory {
 
     fn create(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
-        fs.replace(&readme_path(root), README)?;
+        // Until there is a layout file, each start writes this again, so it need not be atomic. Its
+        // directory is synced with those of the shards.
+        let readme = fs.create(&readme_path(root), Access::Cached)?;
+        readme.write(0, README.as_bytes())?;
+        readme.sync()?;
         // The caller may just have created the parent directories, so they must become durable too.
         for ancestor in root.ancestors().skip(1) {
             // Other errors concern a directory that has existed before, such as a directory that we

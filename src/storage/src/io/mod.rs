@@ -176,6 +176,15 @@ impl Io {
         ops.extend(queued.drain(..).map(|(token, op)| (token, Op::File(op))));
     }
 
+    /// Puts operations that were [taken](Self::take_ops), but not run, back at the queue's front.
+    pub(crate) fn return_ops(&self, ops: Vec<(Token, Op)>) {
+        let ops = ops.into_iter().map(|(token, op)| {
+            let Op::File(op) = op else { unreachable!("only file operations are queued") };
+            (token, op)
+        });
+        self.shared.queued.borrow_mut().splice(..0, ops);
+    }
+
     pub(crate) fn complete(&self, token: Token, outcome: FileOutcome) {
         let InFlight { owner, on_complete, .. } =
             self.shared.in_flight.borrow_mut().remove(token.generation as usize);

@@ -22,13 +22,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use ringmesh_ring::{FileOutcome, Op, RegisteredPool, Time, Token};
+use ringmesh_ring::{FileOp, FileOutcome, Op, RegisteredPool, Time, Token};
 
 use self::durable::Durable;
 pub(crate) use self::space::SharedSpace;
 pub(crate) use self::watchdog::StalledStores;
 use crate::checkpoint::Participant;
 use crate::error::{Error, Result};
+use crate::io::Queue;
 use crate::partition::{Signals, take_all};
 use crate::wal::{Log, WriteStats};
 use crate::{Directory, Partition, PartitionId};
@@ -414,20 +415,45 @@ impl Store {
 
     /// Takes a checkpoint with blocking file operations, unless the disk is full or has failed.
     /// Afterwards, damage to the WAL can no longer destroy what has been written so far.
+    ///
+    /// The files that the store allocates ahead of their use are left to the next turn, because a
+    /// server's first start waits for this call.
     pub fn checkpoint_blocking(&mut self, now: Time) {
+        let is_awaited = |durable: &Durable, op: &Op| {
+            !matches!(op, Op::File(FileOp::Job { queue: Queue::Allocation, .. }))
+                || durable.wal.queued_bytes() > 0
+        };
+        let mut postponed = Vec::new();
         // A checkpoint includes only the partitions and Raft hard states that are already durable
         // in the WAL, so finish the WAL's writes first.
-        self.run_blocking(now);
+        self.run_selected(now, &mut postponed, is_awaited);
         self.request_checkpoint();
-        self.run_blocking(now);
+        self.run_selected(now, &mut postponed, is_awaited);
+        if let Some(durable) = &self.durable {
+            durable.io.return_ops(postponed);
+        }
     }
 
     /// Runs turns at the time `now`, with blocking file operations, until nothing is left to do.
     pub fn run_blocking(&mut self, now: Time) {
-        let mut ops = Vec::new();
+        self.run_selected(now, &mut Vec::new(), |_, _| true);
+    }
+
+    /// Like [`run_blocking`](Self::run_blocking), but leaves operations in `queued` for as long as
+    /// `selects` rejects them.
+    fn run_selected(
+        &mut self,
+        now: Time,
+        queued: &mut Vec<(Token, Op)>,
+        selects: impl Fn(&Durable, &Op) -> bool,
+    ) {
         loop {
             self.end_turn(now);
-            self.take_ops(now, &mut ops);
+            self.take_ops(now, queued);
+            let is_selected = |(_, op): &mut (Token, Op)| {
+                self.durable.as_deref().is_some_and(|durable| selects(durable, op))
+            };
+            let ops: Vec<_> = queued.extract_if(.., is_selected).collect();
             if ops.is_empty() && self.next_work().is_none_or(|at| at > now) {
                 return;
             }
@@ -435,7 +461,7 @@ impl Store {
             else {
                 continue;
             };
-            for (token, op) in ops.drain(..) {
+            for (token, op) in ops {
                 let Op::File(op) = op else { unreachable!("only file operations are queued") };
                 self.complete(token, disk.run(op));
             }

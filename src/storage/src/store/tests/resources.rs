@@ -26,6 +26,19 @@ fn a_partition_without_quorum_does_not_pin_the_wal() {
 }
 
 #[test]
+fn a_first_checkpoint_is_durable_before_spare_files_are_allocated() {
+    let mut server = Server::new();
+    let wal_bytes = server.stores[0].stats().wal_file_bytes;
+    server.store(A).create(A).set_hard_state("identity".into());
+    server.stores[0].checkpoint_blocking(server.now);
+    let stats = server.stores[0].stats();
+    assert_eq!((stats.checkpoints, stats.wal_file_bytes), (1, wal_bytes));
+    assert!(server.stores[0].is_durable());
+    server.run();
+    assert!(server.stores[0].stats().wal_file_bytes > wal_bytes);
+}
+
+#[test]
 fn the_manifest_follows_the_size_of_the_tables() {
     let mut server = Server::new();
     let partitions = [A, B].map(|id| server.create(id));
