@@ -393,6 +393,15 @@ pub trait Disk: fmt::Debug + Send + Sync {
 }
 
 impl FileOp {
+    /// Whether this is a small write to the page cache.
+    ///
+    /// It usually takes microseconds, but the event loop must not make the call itself: any write
+    /// can block for as long as the disk hangs, and ext4 has no non-blocking form.
+    pub(crate) fn is_small_buffered_write(&self) -> bool {
+        const BYTES_MAX: usize = 32 << 10;
+        matches!(self, Self::Write { bytes, durable: Durable::No, .. } if bytes.len() <= BYTES_MAX)
+    }
+
     /// Fails the operation without running it.
     #[must_use]
     pub fn refused(self, error: Errno) -> FileOutcome {

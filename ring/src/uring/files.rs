@@ -103,7 +103,7 @@ impl Files {
                 done.push(Completion { token, outcome });
                 [None, None]
             }
-            op if !is_fixed && is_small_buffered_write(&op) => {
+            op if !is_fixed && op.is_small_buffered_write() => {
                 self.worker.push(token, op);
                 [None, None]
             }
@@ -212,15 +212,6 @@ impl Files {
 
 fn flush(fd: types::Fd) -> squeue::Entry {
     opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build()
-}
-
-/// Whether `op` is a small write to the page cache.
-///
-/// It usually takes microseconds, but the event loop must not make the call itself: any write can
-/// block for as long as the disk hangs, and ext4 has no non-blocking form.
-fn is_small_buffered_write(op: &FileOp) -> bool {
-    const BYTES_MAX: usize = 32 << 10;
-    matches!(op, FileOp::Write { bytes, durable: Durable::No, .. } if bytes.len() <= BYTES_MAX)
 }
 
 /// The kernel takes at most 2 GiB at once; buffers here are far smaller.
