@@ -104,8 +104,8 @@ pub use gather::Gather;
 pub use io::{FileReads, TOKEN_INDEX};
 pub use options::Options;
 pub use partition::{
-    Annotation, Applied, ChangeId, Growth, InstallProgress, InvalidEntry, Partition, Pin,
-    SendProgress, Settings, SnapshotReceiver, SnapshotSender,
+    Annotation, Applied, ChangeId, Growth, InstallProgress, InvalidEntry, Offloaded, Partition,
+    Pin, SendProgress, Settings, SnapshotReceiver, SnapshotSender,
 };
 pub use ringmesh_base::encryption::{Algorithm, Encryption};
 pub use store::{Health, Stats, Store};

@@ -17,11 +17,11 @@ use ringmesh_base::backup::Record;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
-use ringmesh_transport::Level;
-use ringmesh_transport::s2::Encoder;
+use ringmesh_storage::Pending;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{self, ConsumerState, StoredState};
+use super::compressor::Compressor;
 use crate::api::handle::ReadHandle;
 use crate::api::streams::StreamState;
 use crate::api::{ApiResult, Client, Request, json_response};
@@ -76,16 +76,15 @@ pub(crate) struct Snapshot {
     /// The next sequence to read, and the last sequence to include.
     next: u64,
     last: u64,
-    /// The whole archive has been compressed, so only sending remains.
+    /// The compressor has been given the whole archive.
     is_encoded: bool,
     /// With `jsck`: how many ranges of messages the stream had lost to corruption when the snapshot
     /// began. If the number grows, the snapshot fails.
     lost_before: Option<usize>,
-    /// The last `read` stopped at a message that must first be loaded from disk, or has not
+    /// This step's `read` stopped at a message that must first be loaded from disk, or has not
     /// committed yet.
     is_blocked: bool,
-    encoder: Encoder,
-    uncompressed: Vec<u8>,
+    compressor: Compressor,
     /// Compressed bytes that were not sent yet.
     compressed: Vec<u8>,
     started: Time,
@@ -254,8 +253,8 @@ impl Snapshot {
             consumer_count: consumers.len() as u64,
             ancestor: Some(stream.ancestor()),
         };
-        let mut uncompressed = Vec::new();
-        archive::begin(&mut uncompressed, core.date(), &state);
+        let mut compressor = Compressor::default();
+        archive::begin(&mut compressor.piece, core.date(), &state);
         let copied = consumers.iter().map(|(name, _, state)| {
             let consumer = stream.consumers.slot_of(name).map(|slot| &stream.consumers[slot]);
             state.memory_size() + consumer.map_or(0, |consumer| consumer.permit.amount())
@@ -297,8 +296,7 @@ impl Snapshot {
             is_encoded: false,
             lost_before: params.jsck.then(|| messages.lost().len()),
             is_blocked: false,
-            encoder: Encoder::new(),
-            uncompressed,
+            compressor,
             compressed: Vec::new(),
             started: core.now,
             last_activity: core.now,
@@ -331,7 +329,12 @@ impl Snapshot {
             let next = core.now + INTEREST_POLL_INTERVAL;
             return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(Some(next))) };
         }
-        if self.compressed.len() < self.chunk && !self.is_encoded {
+        self.compressor.collect(&mut self.compressed).map_err(|error| {
+            tracing::warn!("The backup of stream {} has failed: {error}", self.name);
+            "500 cannot compress the backup"
+        })?;
+        self.is_blocked = false;
+        if self.compressed.len() < self.chunk && !self.is_encoded && !self.compressor.is_full() {
             self.read(core, stream)?;
         }
         let mut used = 0;
@@ -365,6 +368,11 @@ impl Snapshot {
         if self.is_blocked && self.compressed.len() < self.chunk {
             return Ok(Step::Blocked(None));
         }
+        if self.compressor.is_full() || (self.is_encoded && !self.compressor.is_idle()) {
+            let wait = Wait::Disk(Pending::UNSPECIFIED);
+            stream.log.park(core, wait, Reader::Job(Job::Snapshot(self.slot)));
+            return Ok(Step::Blocked(None));
+        }
         if !self.is_encoded || self.compressed.len() >= self.chunk {
             return Ok(Step::More);
         }
@@ -382,11 +390,16 @@ impl Snapshot {
     /// Compresses the next consumers and messages.
     fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<(), &'static str> {
         let mut work = 0;
-        self.is_blocked = false;
         while work < STEP_BYTES {
             if let Some((name, config, state)) = self.consumers.pop() {
-                archive::write_consumer(&mut self.uncompressed, core.date(), &name, config, state);
-                work = self.uncompressed.len().max(work + MESSAGE_OVERHEAD * 4);
+                archive::write_consumer(
+                    &mut self.compressor.piece,
+                    core.date(),
+                    &name,
+                    config,
+                    state,
+                );
+                work = self.compressor.piece.len().max(work + MESSAGE_OVERHEAD * 4);
                 continue;
             }
             // All consumers are in the archive, so release their memory and the account's charge.
@@ -395,7 +408,7 @@ impl Snapshot {
             match self.read_message(core, stream) {
                 Ok(Some(size)) => work += size + MESSAGE_OVERHEAD,
                 Ok(None) => {
-                    Record::END.encode(&mut self.uncompressed);
+                    Record::END.encode(&mut self.compressor.piece);
                     self.is_encoded = true;
                     break;
                 }
@@ -409,10 +422,7 @@ impl Snapshot {
         if self.lost_before.is_some_and(|before| stream.messages.lost().len() > before) {
             return Err("500 corrupt message");
         }
-        if !self.uncompressed.is_empty() {
-            self.encoder.seal(Level::Fast, [&*self.uncompressed], &mut self.compressed);
-            self.uncompressed.clear();
-        }
+        self.compressor.end_piece(&stream.messages, &mut self.compressed);
         Ok(())
     }
 
@@ -425,7 +435,7 @@ impl Snapshot {
             let found = LoadedMessage { stored: &meta, body: &core.body };
             let (headers, payload) = (found.headers(), found.payload());
             Record { name: &meta.subject, time: meta.time, seq: meta.seq, headers, payload }
-                .encode(&mut self.uncompressed);
+                .encode(&mut self.compressor.piece);
         }
         self.next = meta.seq + 1;
         Ok(Some(meta.body_len as usize))

@@ -1,6 +1,7 @@
 //! Tests of streams and consumers on a simulated disk and clock.
 
 mod alerts;
+mod backups;
 pub(crate) mod bus;
 mod clocks;
 mod consumers;

@@ -59,6 +59,7 @@ use self::state::SegmentList;
 pub(crate) use self::store::SegmentStore;
 pub(crate) use self::writer::SyncMark;
 use crate::error::{Error, Result};
+use crate::io::{Queue, Task};
 use crate::types::{ErasureCounts, is_blocking};
 use crate::{Footprint, Lost, Message, Meta, Pending, Scan, Settings, Totals};
 
@@ -156,6 +157,14 @@ impl Segments {
         state.append(message, buffer);
         let activity = Activity::of_append(state.writer.queued_bytes());
         state.shared.publishers.borrow_mut().note(state.id, activity);
+    }
+
+    /// Runs `work` in turn with the loads of batches.
+    pub(crate) fn spawn_short<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Task<T> {
+        self.0.borrow().io.spawn(Queue::Short, move |_| Ok(work()))
     }
 
     /// Records that an appended message has not passed through the WAL. The store would otherwise
