@@ -6,7 +6,7 @@
 
 use std::ops::Bound;
 
-use memchr::{memchr, memchr2};
+use memchr::{memchr2, memrchr};
 use ringmesh_storage::{Pending, SubjectState, Visit};
 
 use super::messages::Messages;
@@ -70,6 +70,8 @@ impl SubjectPage {
         let from =
             if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&*after) };
         let visited_max = messages.visited.get() + visits;
+        // Every subject that is visited has the prefix, so its tokens need no comparison.
+        let known = memrchr(b'.', prefix).map_or(0, |dot| dot + 1);
         let (mut skip, mut is_paused) = (Skip::default(), false);
         let result = messages.subjects(from, &mut |subject, state| {
             if !subject.starts_with(prefix) {
@@ -77,7 +79,7 @@ impl SubjectPage {
             }
             messages.spend_work(1 + subject.len() / 64);
             subject.clone_into(&mut self.after);
-            let (is_match, visit) = skip.visit(filter, subject);
+            let (is_match, visit) = skip.visit(filter, subject, known);
             if is_match {
                 self.push(subject, state);
             }
@@ -107,12 +109,12 @@ struct Skip {
 
 impl Skip {
     /// Whether `subject` matches, and where to continue.
-    fn visit(&mut self, filter: &[u8], subject: &[u8]) -> (bool, Visit) {
+    fn visit(&mut self, filter: &[u8], subject: &[u8], known: usize) -> (bool, Visit) {
         // Test for emptiness first, because `memcmp` is slow at the dangling address of an empty
         // vector.
         if self.next.is_empty() || *subject >= *self.next {
             self.passed = 0;
-            return (matches(filter, subject, &mut self.next), Visit::Next);
+            return (matches(filter, subject, known, &mut self.next), Visit::Next);
         }
         self.passed += 1;
         (false, if self.passed == STEPS { Visit::Seek(self.next.clone()) } else { Visit::Next })
@@ -120,7 +122,8 @@ impl Skip {
 }
 
 /// Whether `filter` matches `subject`. If not, sets `next` to a lower bound for the next match, or
-/// clears `next` if there is no useful bound.
+/// clears `next` if there is no useful bound. Both begin with the same tokens, which have
+/// `known` bytes with their dots.
 ///
 /// For the filter `a.*.m`:
 ///
@@ -130,17 +133,17 @@ impl Skip {
 /// | `a.x.z` | `a.x/` | the scan has passed the wanted token, so the rest of `a.x.` cannot match |
 /// | `a.x.m.1` | `a.x.m/` | every subject under `a.x.m.` has too many tokens |
 /// | `a.x` | empty | the subject has too few tokens, and the next subject may match |
-fn matches(filter: &[u8], subject: &[u8], next: &mut Vec<u8>) -> bool {
+fn matches(filter: &[u8], subject: &[u8], known: usize, next: &mut Vec<u8>) -> bool {
     next.clear();
-    let mut tokens = filter.split(|byte| *byte == b'.').peekable();
+    let mut tokens = filter[known..].split(|byte| *byte == b'.').peekable();
     // Where the subject's next token starts; beyond the end once all its tokens are consumed.
-    let mut at = 0;
+    let mut at = known;
     while let Some(wanted) = tokens.next() {
         let Some(rest) = subject.get(at..) else { return false };
-        let end = memchr(b'.', rest).unwrap_or(rest.len());
         if wanted == b">" {
             return true;
         }
+        let end = rest.iter().position(|byte| *byte == b'.').unwrap_or(rest.len());
         if wanted != b"*" && *wanted != rest[..end] {
             next.extend_from_slice(&subject[..at]);
             next.extend_from_slice(wanted);

@@ -72,9 +72,9 @@ impl Selected {
     ) -> Result<ControlFlow<()>, Pending> {
         match query {
             Query::Last => {
-                self.seqs.insert(state.last);
-                if self.seqs.len() > 1 {
+                if self.seqs.first().is_none_or(|last| *last < state.last) {
                     self.seqs.pop_first();
+                    self.seqs.insert(state.last);
                 }
             }
             Query::Next { from, max } => {

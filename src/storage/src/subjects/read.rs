@@ -320,8 +320,11 @@ impl<'a> Scan<'a> {
         self.layers.extend(self.stack.layers().map(|it| it.iter_from(&self.position).peekable()));
         // A scan that has passed some subjects is likely to pass many. Any other may need just one.
         let mut passed = if self.emptied.is_some() { STEPS_MAX } else { 0 };
+        let mut is_base_at_position = false;
         loop {
-            if let (Some(source), Some(cursor)) = (source, &mut base) {
+            if !std::mem::take(&mut is_base_at_position)
+                && let (Some(source), Some(cursor)) = (source, &mut base)
+            {
                 loader.seek(source, cursor, &self.position, passed >= STEPS_MAX)?;
             }
             let changed = self.layers.iter_mut().filter_map(|layer| Some(layer.peek()?.0)).min();
@@ -334,6 +337,7 @@ impl<'a> Scan<'a> {
                 (_, Some(changed)) => (changed, None),
                 (_, None) => return Ok(()),
             };
+            let is_in_base = stored.is_some();
             let is_complete = self.take_changes(subject, &mut changes);
             // An empty list is a tombstone.
             let stored = stored.filter(|list| !is_complete && !list.is_empty());
@@ -352,7 +356,10 @@ impl<'a> Scan<'a> {
                     self.seek_layers();
                     passed = 0;
                 }
-                Visit::Next | Visit::Seek(_) => self.move_past(subject),
+                Visit::Next | Visit::Seek(_) => {
+                    self.move_past(subject);
+                    is_base_at_position = !is_in_base || base.as_mut().is_some_and(Cursor::step);
+                }
             }
         }
     }

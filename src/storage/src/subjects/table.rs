@@ -8,6 +8,7 @@
 //! A partition has tables in several runs. The newest table that has a key decides. An empty value
 //! is a *tombstone*: the key was removed.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use ringmesh_base::varint;
@@ -44,6 +45,8 @@ pub(super) trait Blocks {
 pub(super) struct Cursor {
     /// The tables that have entries left, newest first.
     tables: Vec<TableCursor>,
+    /// The first of the tables that are at the lowest key.
+    lowest: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -52,6 +55,8 @@ struct TableCursor {
     table: Table,
     /// `None` until the leaf has been read.
     leaf: Option<BlockCursor>,
+    /// No newer table is at a lower key.
+    is_lowest_so_far: bool,
 }
 
 /// Writes a table. It holds one unfinished block of each level.
@@ -116,13 +121,18 @@ impl Table {
 impl Cursor {
     /// A cursor over `tables`, newest first. It has no entry until it has [sought](Self::seek).
     pub(super) fn new<'a>(tables: impl Iterator<Item = (&'a Arc<Run>, Table)>) -> Self {
-        let start =
-            |(run, table): (&Arc<Run>, _)| TableCursor { run: run.clone(), table, leaf: None };
-        Self { tables: tables.map(start).collect() }
+        let start = |(run, table): (&Arc<Run>, _)| TableCursor {
+            run: run.clone(),
+            table,
+            leaf: None,
+            is_lowest_so_far: false,
+        };
+        Self { tables: tables.map(start).collect(), lowest: None }
     }
 
     /// Moves forward to the first key at or after `key`. It may be called again after an error.
     pub(super) fn seek<B: Blocks>(&mut self, blocks: &mut B, key: &[u8]) -> Result<(), B::Error> {
+        self.lowest = None;
         let mut index = 0;
         while let Some(cursor) = self.tables.get_mut(index) {
             if cursor.seek(blocks, key)? {
@@ -131,18 +141,43 @@ impl Cursor {
                 self.tables.remove(index);
             }
         }
+        self.find_lowest();
         Ok(())
+    }
+
+    /// Moves past the current entry, with far fewer comparisons than a [`seek`](Self::seek).
+    /// Returns false if that needs another leaf. The caller must then seek to the next key.
+    pub(super) fn step(&mut self) -> bool {
+        let Some(lowest) = self.lowest.take() else { return false };
+        let mut at_entry = self.tables[lowest..].iter_mut().filter(|it| it.is_lowest_so_far);
+        let has_moved = at_entry.all(|it| it.leaf.as_mut().is_some_and(BlockCursor::advance));
+        if has_moved {
+            self.find_lowest();
+        }
+        has_moved
+    }
+
+    fn find_lowest(&mut self) {
+        let mut lowest: Option<(usize, &[u8])> = None;
+        for (index, cursor) in self.tables.iter_mut().enumerate() {
+            let Some(leaf) = &cursor.leaf else { continue };
+            let order = lowest.map_or(Ordering::Less, |(_, key)| leaf.key().cmp(key));
+            cursor.is_lowest_so_far = order.is_le();
+            if order.is_lt() {
+                lowest = Some((index, leaf.key()));
+            }
+        }
+        self.lowest = lowest.map(|(index, _)| index);
     }
 
     /// The lowest key of all tables, with its newest value, which may be a tombstone.
     pub(super) fn entry(&self) -> Option<(&[u8], &[u8])> {
-        let leaves = self.tables.iter().filter_map(|cursor| cursor.leaf.as_ref());
-        // Of equal keys, `min_by_key` returns the first.
-        leaves.min_by_key(|leaf| leaf.key()).map(|leaf| (leaf.key(), leaf.value()))
+        self.tables[self.lowest?].leaf.as_ref().map(|leaf| (leaf.key(), leaf.value()))
     }
 
     /// Moves each table to its next leaf, in order to read ahead. Returns whether any is left.
     pub(super) fn skip_leaves<B: Blocks>(&mut self, blocks: &mut B) -> Result<bool, B::Error> {
+        self.lowest = None;
         for cursor in &mut self.tables {
             let Some(leaf) = &mut cursor.leaf else { continue };
             while leaf.advance() {}
@@ -150,6 +185,7 @@ impl Cursor {
             cursor.seek(blocks, &next)?;
         }
         self.tables.retain(|cursor| cursor.leaf.is_some());
+        self.find_lowest();
         Ok(!self.tables.is_empty())
     }
 }
