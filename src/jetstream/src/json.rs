@@ -172,11 +172,15 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 fn normalize(value: &mut Value) {
     match value {
         Value::Object(map) => {
-            let fields = std::mem::take(map);
-            for (name, mut field) in fields.into_iter().filter(|(_, field)| !field.is_null()) {
-                let name = name.to_lowercase();
+            let is_lowercase =
+                |name: &str| name.bytes().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase());
+            if map.iter().any(|(name, field)| field.is_null() || !is_lowercase(name)) {
+                let fields = std::mem::take(map).into_iter().filter(|(_, field)| !field.is_null());
+                map.extend(fields.map(|(name, field)| (name.to_lowercase(), field)));
+            }
+            for (name, field) in map {
                 if name == "sources"
-                    && let Value::Array(sources) = &mut field
+                    && let Value::Array(sources) = field
                 {
                     sources
                         .iter_mut()
@@ -184,9 +188,8 @@ fn normalize(value: &mut Value) {
                         .for_each(|source| *source = json!({}));
                 }
                 if name != "metadata" {
-                    normalize(&mut field);
+                    normalize(field);
                 }
-                map.insert(name, field);
             }
         }
         Value::Array(items) => items.iter_mut().for_each(normalize),

@@ -160,6 +160,11 @@ pub enum Scan {
     End,
 }
 
+/// What a message with this subject counts towards the limit of a search backwards.
+pub(crate) const fn search_cost(subject: &[u8]) -> usize {
+    1 + subject.len() / 64
+}
+
 /// A range of sequences whose messages were dropped because they were corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {

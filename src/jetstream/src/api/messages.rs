@@ -40,7 +40,7 @@ use crate::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
 use crate::stream::commit::Visible;
 use crate::stream::config::LEVEL;
 use crate::stream::get_flow::{Flow, Next};
-use crate::stream::headers::{extend_headers, has_level, line, write_origin_headers};
+use crate::stream::headers::{extend_headers, has_level, number_line, write_origin_headers};
 use crate::stream::select::{Query, Selected, Selection};
 use crate::streams::Streams;
 use crate::time::stored_at;
@@ -48,7 +48,7 @@ use crate::time::stored_at;
 /// The body of a get request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-struct GetRequest {
+pub(super) struct GetRequest {
     seq: u64,
     last_by_subj: String,
     next_by_subj: String,
@@ -156,13 +156,27 @@ impl From<Pending> for NoResult {
     }
 }
 
+/// How a get finds its messages.
+enum Plan {
+    /// By a lookup, when it is served.
+    Lookup,
+    /// A short search has found its message, or that there is none.
+    Found(Option<u64>),
+    Scan(Selection),
+}
+
+impl Request<'_> {
+    /// The body of a get request.
+    fn get_params(&self) -> Result<GetRequest, ApiError> {
+        self.get.take().map_or_else(|| json::read_lenient(self.body), Ok)
+    }
+}
+
 const NOT_FOUND: NoResult = NoResult::Status("404 Message Not Found");
 const TOO_MANY_REQUESTS: &str = "429 Too Many Requests";
 
 impl Stream {
-    /// The subject scan that a request needs. `None` if a lookup or a short search suffices. A get
-    /// that gets `None` finds its messages when it is served.
-    fn plan(&self, params: &GetRequest) -> Result<Option<Selection>, Pending> {
+    fn plan(&self, params: &GetRequest) -> Result<Plan, Pending> {
         let (filters, query) = if !params.multi_last.is_empty() {
             let mut filters: Vec<Box<[u8]>> =
                 params.multi_last.iter().map(|filter| filter.as_bytes().into()).collect();
@@ -172,9 +186,8 @@ impl Stream {
             (filters, Query::LastPerSubject { from, up_to, max: RESULTS_MAX })
         } else if subject::has_wildcard(params.last_by_subj.as_bytes()) && params.batch <= 0 {
             let filter = params.last_by_subj.as_bytes();
-            // No scan is needed if one of the newest few messages matches.
-            if self.messages.recent_matching(filter)?.is_some() {
-                return Ok(None);
+            if let found @ Some(_) = self.messages.recent_matching(filter)? {
+                return Ok(Plan::Found(found));
             }
             (vec![filter.into()], Query::Last)
         } else if params.batch > 0 && !params.next_by_subj.is_empty() {
@@ -184,16 +197,15 @@ impl Stream {
         } else if subject::has_wildcard(params.next_by_subj.as_bytes()) {
             let (filters, from) =
                 (vec![params.next_by_subj.as_bytes().into()], self.start_of(params)?);
-            if let Scan::Found(_) | Scan::End =
-                self.messages.search(from, &filters, SEARCH_EFFORT_MAX)
-            {
-                return Ok(None);
+            match self.messages.search(from, &filters, SEARCH_EFFORT_MAX) {
+                Scan::Found(meta) => return Ok(Plan::Found(Some(meta.seq))),
+                Scan::End => return Ok(Plan::Found(None)),
+                Scan::Paused(_) | Scan::Pending(_) => (filters, Query::Next { from, max: 1 }),
             }
-            (filters, Query::Next { from, max: 1 })
         } else {
-            return Ok(None);
+            return Ok(Plan::Lookup);
         };
-        Ok(Some(Selection::new(filters, query)))
+        Ok(Plan::Scan(Selection::new(filters, query)))
     }
 
     /// The lowest sequence that a request selects.
@@ -219,8 +231,8 @@ impl Stream {
     }
 
     /// The message that a request for a single message selects. `selected` is the result of the
-    /// subject scan, if the request needed one. The error means that a disk read must complete
-    /// first.
+    /// search or subject scan, if the request needed one. The error means that a disk read must
+    /// complete first.
     fn find(
         &self,
         params: &GetRequest,
@@ -499,8 +511,8 @@ impl Stream {
                     stored_at(found.stored),
                 );
                 if let Some((pending, last_seq)) = progress {
-                    line(lines, "Nats-Num-Pending", &pending.to_string());
-                    line(lines, "Nats-Last-Sequence", &last_seq.to_string());
+                    number_line(lines, "Nats-Num-Pending", pending);
+                    number_line(lines, "Nats-Last-Sequence", last_seq);
                 }
             });
         }
@@ -570,11 +582,11 @@ fn counted_size(stored: &Meta) -> usize {
 }
 
 /// A cheap test of whether a request body may contain a wildcard, `multi_last` or `batch`, possibly
-/// escaped. It saves ordinary gets of a single message from being parsed twice.
+/// escaped. Ordinary gets of a single message need no plan.
 fn may_need_scan(body: &[u8]) -> bool {
     memchr::memchr3(b'*', b'>', b'\\', body).is_some()
         || body.contains(&b'[')
-        || memchr::memmem::find(body, b"batch").is_some()
+        || body.windows(5).any(|word| word == b"batch")
 }
 
 /// The most messages and the most bytes of a batch.
@@ -590,7 +602,7 @@ impl Streams {
     pub(super) fn start_selection(
         &mut self,
         op: JsOp,
-        request: &Request<'_>,
+        request: &mut Request<'_>,
     ) -> Option<Result<u32, (u32, Wait)>> {
         if !matches!(op, JsOp::MessageGet | JsOp::DirectGet) {
             return None;
@@ -600,7 +612,7 @@ impl Streams {
             Some(key) if !subject::has_wildcard(key.as_bytes()) => return None,
             Some(key) => GetRequest { last_by_subj: key.to_owned(), ..GetRequest::default() },
             None if !may_need_scan(request.body) => return None,
-            None => json::read_lenient(request.body.trim_ascii()).ok()?,
+            None => request.get_params().ok()?,
         };
         let stream = if op == JsOp::DirectGet {
             self.direct_get_target(request.message, request.stream())?
@@ -608,8 +620,18 @@ impl Streams {
             self.stream_named(request.message.account, request.stream())?
         };
         let slot = stream.slot;
-        let mut selection = match stream.plan(&params) {
-            Ok(selection) => selection?,
+        let plan = stream.plan(&params);
+        if key.is_none() {
+            request.get.set(Some(params));
+        }
+        let mut selection = match plan {
+            Ok(Plan::Lookup) => return None,
+            Ok(Plan::Found(seq)) => {
+                request.selected =
+                    Some(Selected { seqs: seq.into_iter().collect(), ..Selected::default() });
+                return None;
+            }
+            Ok(Plan::Scan(selection)) => selection,
             Err(pending) => return Some(Err((slot, Wait::Disk(pending)))),
         };
         // A follower applies no log entries until the get is served, so that the result of the scan
@@ -684,7 +706,7 @@ impl Streams {
         };
         let key = request.call.tail.map(str::as_bytes);
         let body = request.body.trim_ascii();
-        let params = json::read_lenient::<GetRequest>(body).ok();
+        let params = request.get_params().ok();
         let block = &request.message.body[..request.message.header_len as usize];
         // `key` is the tail of `DIRECT.GET.<stream>.<key>`, which asks for the last message on that
         // subject. The body of such a request may set only `no_hdr`.
@@ -741,7 +763,7 @@ pub(super) fn get(
     mut handle: ReadHandle<'_>,
     request: &Request<'_>,
 ) -> Result<ApiResult, (u32, Wait)> {
-    let checked = json::read_lenient::<GetRequest>(request.body).and_then(|params| {
+    let checked = request.get_params().and_then(|params| {
         let (stream, core) = handle.get()?;
         if params.is_valid() && params.is_single() {
             Ok((params, stream, core))

@@ -32,6 +32,7 @@ use ringmesh_routing::router::{ClientDetails, Delivered};
 use serde::Serialize;
 
 use self::handle::{ConsumerHandle, ReadHandle, StreamHandle};
+use self::messages::GetRequest;
 use super::backup::{restore, snapshot};
 use super::bus::{Destination, MessageBus};
 use super::core::Core;
@@ -64,8 +65,10 @@ pub(crate) struct Request<'a> {
     pub(crate) identity: RefCell<String>,
     /// Set if the response has to wait for the tasks of the stream in this slot.
     suspended: Cell<Option<(u32, Completion)>>,
-    /// The result of the subject scan of a get request, if it needs one.
+    /// The messages of a get request, if it needs a search or a subject scan.
     selected: Option<Selected>,
+    /// The body of a get request, if that search has parsed it.
+    get: Cell<Option<GetRequest>>,
 }
 
 /// The response to build once a stream's tasks have finished.
@@ -135,7 +138,10 @@ impl<'a> Request<'a> {
         let call = api::resolve(message.account, &message.subject)?;
         let body = &message.body[message.header_len as usize..message.body.len() - 2];
         let (identity, suspended) = (RefCell::default(), Cell::new(None));
-        Some((call.jetstream()?, Self { message, call, body, identity, suspended, selected: None }))
+        Some((
+            call.jetstream()?,
+            Self { message, call, body, identity, suspended, selected: None, get: Cell::new(None) },
+        ))
     }
 
     /// The stream named in the subject.
@@ -263,7 +269,7 @@ impl Streams {
         self.core.spend_work(request.body.len() / JSON_BYTES_PER_VISIT);
         // Some get requests, such as `last_by_subj` with a wildcard, must first scan the stream's
         // subjects to select their messages. That scan is a task, and may take several turns.
-        if let Some(selection) = self.start_selection(op, &request) {
+        if let Some(selection) = self.start_selection(op, &mut request) {
             let slot = match selection {
                 Ok(slot) => slot,
                 // Not a failure: the request must wait for the disk first.

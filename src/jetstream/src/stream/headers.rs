@@ -202,6 +202,13 @@ pub(crate) fn line(out: &mut Vec<u8>, name: &str, value: &(impl AsRef<[u8]> + ?S
     out.extend_from_slice(b"\r\n");
 }
 
+pub(crate) fn number_line(out: &mut Vec<u8>, name: &str, value: u64) {
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    decimal(out, value);
+    out.extend_from_slice(b"\r\n");
+}
+
 /// Writes the stream, subject, sequence and timestamp headers.
 pub(crate) fn write_origin_headers(
     out: &mut Vec<u8>,
@@ -212,9 +219,8 @@ pub(crate) fn write_origin_headers(
 ) {
     line(out, "Nats-Stream", stream);
     line(out, "Nats-Subject", subject);
-    out.extend_from_slice(b"Nats-Sequence: ");
-    decimal(out, seq);
-    write!(out, "\r\nNats-Time-Stamp: {}\r\n", Stamp(time)).expect("a vector has no size limit");
+    number_line(out, "Nats-Sequence", seq);
+    write!(out, "Nats-Time-Stamp: {}\r\n", Stamp(time)).expect("a vector has no size limit");
 }
 
 /// Whether `Nats-Required-Api-Level` is absent or at most `ours`.

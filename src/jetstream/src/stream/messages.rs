@@ -33,8 +33,10 @@ const COUNT_WAIT_RENEWAL: Duration = Duration::from_secs(10);
 /// A scan pauses once matching subjects against a long list of filters has cost this many visits.
 pub(crate) const MATCHING_VISITS_MAX: usize = 32_768;
 /// How many of the newest messages are checked for the last match of a wildcard, before all
-/// subjects are scanned.
-const RECENT: u64 = 32;
+/// subjects are scanned. That costs as much as a visit to a few dozen subjects.
+const RECENT: usize = 1024;
+/// Checking this many of them is charged as one visit.
+const RECENT_PER_VISIT: usize = 16;
 
 /// A message to store.
 #[derive(Debug)]
@@ -281,17 +283,16 @@ impl Messages {
         Ok(last)
     }
 
-    /// The last message that a filter matches, if it is among the newest few.
+    /// The last message that a filter matches, if it is among the newest messages.
     pub(crate) fn recent_matching(&self, filter: &[u8]) -> Result<Option<u64>, Pending> {
-        let mut seq = self.last_seq();
-        for _ in 0..RECENT {
-            let Some(meta) = self.prev_from(seq)? else { break };
-            if subject::matches(filter, &meta.subject) {
-                return Ok(Some(meta.seq));
-            }
-            seq = meta.seq - 1;
-        }
-        Ok(None)
+        let prefix = &filter[..memchr::memchr2(b'*', b'>', filter).unwrap_or(0)];
+        let mut checked = 0;
+        let found = self.find_back(self.last_seq(), RECENT, &mut |subject| {
+            checked += 1;
+            subject.starts_with(prefix) && subject::matches(filter, subject)
+        });
+        self.spend_work(checked / RECENT_PER_VISIT);
+        found
     }
 
     /// The first message at or after `seq` that matches the sorted `filters`. An empty list matches
@@ -440,5 +441,14 @@ pub(super) mod tests {
         assert_eq!(next(&all, 1, &["a.*"]), Some(3001));
         assert_eq!(all.last_matching(b"a.*"), Ok(Some(3001)));
         assert!(all.visited.get() < 300, "{}", all.visited.get());
+    }
+
+    #[test]
+    fn the_last_match_of_a_busy_wildcard_needs_no_visit_to_its_subjects() {
+        let subject = |number: u64| format!("s.{}.{number}", number % 100);
+        let all = messages(&Vec::from_iter((1..=30_000).map(subject)));
+        assert!(all.remove(29_907).is_some());
+        assert_eq!(all.last_matching(b"s.7.*"), Ok(Some(29_807)));
+        assert!(all.visited.get() < 20, "{}", all.visited.get());
     }
 }

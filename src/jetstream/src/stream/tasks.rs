@@ -379,8 +379,8 @@ impl<'a> Runner<'a> {
     /// Finds the value of `Tasks::condition` for a publish whose expected last subject sequence
     /// refers to a wildcard, such as `orders.*`. `block` is the publish's header block.
     ///
-    /// A scan is started only if no match is found among the newest few messages. Returns whether
-    /// the publish has to wait for that scan.
+    /// A scan is started only if no match is found among the newest messages. Returns whether the
+    /// publish has to wait for that scan.
     pub(crate) fn resolve_condition(&mut self, core: &mut Core, block: &[u8]) -> bool {
         if self.tasks.condition.is_some() || !has_lookups(block) {
             return false;

@@ -136,13 +136,18 @@ impl Chunks {
         if self.chunk(seq >> 8).is_some_and(|chunk| chunk.len() == 256) { seq | 0xff } else { seq }
     }
 
+    /// The messages at or before `seq`, the last one first.
+    pub(super) fn back_from(&self, seq: u64) -> impl Iterator<Item = (u64, &Slot)> {
+        let (last, low) = split(seq);
+        self.range(0, last).rev().flat_map(move |(number, chunk)| {
+            let end = chunk.partition_point(|slot| number < last || slot.low <= low);
+            chunk.range(..end).rev().map(move |slot| join(number, slot))
+        })
+    }
+
     /// The last message at or before `seq`.
     pub(super) fn prev(&self, seq: u64) -> Option<(u64, &Slot)> {
-        let (last, low) = split(seq);
-        self.range(0, last).rev().find_map(|(number, chunk)| {
-            let end = chunk.partition_point(|slot| number < last || slot.low <= low);
-            Some(join(number, &chunk[end.checked_sub(1)?]))
-        })
+        self.back_from(seq).next()
     }
 
     /// The number of messages in a non-empty, inclusive range.

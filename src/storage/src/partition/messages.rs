@@ -81,12 +81,15 @@ impl Messages {
         }
     }
 
-    pub(super) fn prev_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+    pub(super) fn find_back(
+        &self,
+        from: u64,
+        limit: usize,
+        matches: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<Option<u64>, Pending> {
         match self {
-            Self::Volatile(volatile) => {
-                Ok(volatile.live.chunks.prev(seq).map(|found| volatile.live.meta(found)))
-            }
-            Self::Durable(durable) => durable.segments.prev_from(seq),
+            Self::Volatile(volatile) => Ok(volatile.live.find_back(from, limit, matches)),
+            Self::Durable(durable) => durable.segments.find_back(from, limit, matches),
         }
     }
 

@@ -25,9 +25,17 @@ impl Partition {
         self.state().messages.next_from(seq)
     }
 
-    /// The last message at or before `seq`.
-    pub fn prev_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
-        self.state().messages.prev_from(seq)
+    /// The last message at or before `from` whose subject `matches` accepts, if it is near.
+    ///
+    /// The search gives up after about `limit` messages, of which those with long subjects count
+    /// as several. Once it has examined 32, it also gives up at a batch that is not cached.
+    pub fn find_back(
+        &self,
+        from: u64,
+        limit: usize,
+        matches: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<Option<u64>, Pending> {
+        self.state().messages.find_back(from, limit, matches)
     }
 
     /// The first live sequence at or after `seq`.

@@ -11,7 +11,7 @@ use super::ChangeId;
 use super::chunks::{Chunks, Slot, split};
 use super::signals::{Garbage, Signals};
 use crate::subjects::VolatileIndex;
-use crate::types::{Message, Meta, Scan, Totals};
+use crate::types::{Message, Meta, Scan, Totals, search_cost};
 
 #[derive(Debug, Default)]
 pub(super) struct Volatile {
@@ -191,6 +191,26 @@ impl Contents {
             }
         }
         Scan::End
+    }
+
+    /// See [`Partition::find_back`](super::Partition::find_back).
+    pub(super) fn find_back(
+        &self,
+        from: u64,
+        limit: usize,
+        matches: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Option<u64> {
+        let mut cost = 0;
+        for (seq, slot) in self.chunks.back_from(from) {
+            if cost >= limit {
+                break;
+            }
+            if matches(&slot.subject) {
+                return Some(seq);
+            }
+            cost += search_cost(&slot.subject);
+        }
+        None
     }
 }
 

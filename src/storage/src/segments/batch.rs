@@ -167,6 +167,12 @@ impl Records {
         &self.list[self.list.partition_point(|record| record.seq < seq)..]
     }
 
+    /// Whether `seq` lies between the first and the last record.
+    pub(super) fn spans(&self, seq: u64) -> bool {
+        self.list.first().is_some_and(|first| first.seq <= seq)
+            && self.list.last().is_some_and(|last| seq <= last.seq)
+    }
+
     pub(super) fn find(&self, seq: u64) -> Option<&Record> {
         self.starting_at(seq).first().filter(|record| record.seq == seq)
     }

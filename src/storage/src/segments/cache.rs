@@ -117,12 +117,14 @@ impl Caches {
         }
     }
 
-    /// The [recent](Self::recent) batch, if it is of this segment and has what is wanted.
-    pub(super) fn recent(&self, key: u64, seq: u64, wants_bodies: bool) -> Option<CachedBatch> {
-        let (_, (records, bodies)) = self.recent.as_ref().filter(|(recent, _)| *recent == key)?;
-        records.find(seq)?;
-        let bodies = if wants_bodies { Some(bodies.clone()?) } else { None };
-        Some((records.clone(), bodies))
+    /// Whether the [recent](Self::recent) batch is of this segment and has what is wanted.
+    pub(super) fn is_recent(&self, key: u64, seq: u64, wants_bodies: bool) -> bool {
+        self.recent.as_ref().is_some_and(|(recent, (records, bodies))| {
+            *recent == key
+                && (bodies.is_some() || !wants_bodies)
+                && records.spans(seq)
+                && records.find(seq).is_some()
+        })
     }
 
     /// Evicts the directory and the batches of a segment that was dropped. If the directory is not

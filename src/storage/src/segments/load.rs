@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use roaring::RoaringTreemap;
 
-use super::batch::Records;
+use super::batch::{Record, Records};
 use super::cache::{CachePin, CachedBatch};
 use super::directory::{Directory, Entry, position};
 use super::files::to_usize;
@@ -141,21 +141,67 @@ impl SegmentList {
         seq: u64,
         need: Need,
     ) -> Result<CachedBatch, Miss> {
-        let wants_bodies = need == Need::Bodies;
-        let key = self.segments[index].key;
-        let phase = self.segments[index].phase;
-        // The batch that is still being filled is in memory, and not yet in the directory.
-        if phase == Phase::Active
-            && self.open.records.all().first().is_some_and(|record| record.seq <= seq)
-        {
+        if self.is_open(index, seq) {
             return Ok((self.open.records.clone(), None));
         }
-        let recent = self.shared.caches.borrow().recent(key, seq, wants_bodies);
-        if let Some(batch) = recent
-            && !self.segments[index].is_damaged
-        {
-            return Ok(batch);
+        self.make_recent(index, seq, need)?;
+        let caches = self.shared.caches.borrow();
+        let (_, batch) = caches.recent.as_ref().expect("a batch was just used");
+        Ok(batch.clone())
+    }
+
+    /// Passes the record of the live message `seq` to `read`, with the records and the bodies of
+    /// its batch. The bodies may be empty unless they are needed.
+    ///
+    /// Unlike [`batch`](Self::batch), it only borrows the batch. Counting references to it would
+    /// take several atomic operations for each message.
+    pub(super) fn with_record<T>(
+        &mut self,
+        index: usize,
+        seq: u64,
+        need: Need,
+        read: impl FnOnce(&Record, &Records, &[u8]) -> T,
+    ) -> Result<T, Miss> {
+        let caches;
+        let (records, bodies) = if self.is_open(index, seq) {
+            (&*self.open.records, &self.open.bodies[..])
+        } else {
+            self.make_recent(index, seq, need)?;
+            caches = self.shared.caches.borrow();
+            let (_, (records, bodies)) = caches.recent.as_ref().expect("a batch was just used");
+            (&**records, bodies.as_deref().map_or(&[][..], |bodies| &bodies[..]))
+        };
+        Ok(read(records.find(seq).ok_or_else(|| Miss::damaged(index))?, records, bodies))
+    }
+
+    /// The records of the batch that holds `seq`, if they are in memory.
+    pub(super) fn cached_records(&self, index: usize, seq: u64) -> Option<Arc<Records>> {
+        if self.is_open(index, seq) {
+            return Some(self.open.records.clone());
         }
+        let directory = self.directory(index).ok()?;
+        let key = (self.segments[index].key, directory.get(position(&directory, seq))?.offset);
+        self.shared.caches.borrow_mut().records.get(key)
+    }
+
+    /// Whether `seq` is in the batch that is still being filled, which is not yet in the directory.
+    fn is_open(&self, index: usize, seq: u64) -> bool {
+        self.segments[index].phase == Phase::Active
+            && self.open.records.all().first().is_some_and(|record| record.seq <= seq)
+    }
+
+    /// Makes the closed batch that holds `seq` the recent batch of the caches.
+    #[inline]
+    fn make_recent(&mut self, index: usize, seq: u64, need: Need) -> Result<(), Miss> {
+        let segment = &self.segments[index];
+        let is_recent = !segment.is_damaged
+            && self.shared.caches.borrow().is_recent(segment.key, seq, need == Need::Bodies);
+        if is_recent { Ok(()) } else { self.replace_recent(index, seq, need) }
+    }
+
+    fn replace_recent(&mut self, index: usize, seq: u64, need: Need) -> Result<(), Miss> {
+        let wants_bodies = need == Need::Bodies;
+        let key = self.segments[index].key;
         let directory = self.directory(index)?;
         let at = position(&directory, seq);
         let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
@@ -194,8 +240,8 @@ impl SegmentList {
             let request = Request::Batches { entries: vec![entry], with_bodies };
             return Err(Miss { index, request: Some(request) });
         };
-        self.shared.caches.borrow_mut().recent = Some((key, batch.clone()));
-        Ok(batch)
+        self.shared.caches.borrow_mut().recent = Some((key, batch));
+        Ok(())
     }
 
     /// Whether to cache the batches that are written, or read from the page cache without a wait.

@@ -84,8 +84,13 @@ impl Segments {
         self.read(|state| state.meta(state.next(seq)?))
     }
 
-    pub(crate) fn prev_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
-        self.read(|state| state.meta(state.previous(seq)?))
+    pub(crate) fn find_back(
+        &self,
+        from: u64,
+        limit: usize,
+        matches: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<Option<u64>, Pending> {
+        self.read(|state| state.find_back(from, limit, matches))
     }
 
     pub(crate) fn next_seq(&self, seq: u64) -> Result<Option<u64>, Pending> {

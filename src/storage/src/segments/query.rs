@@ -7,11 +7,20 @@
 //!
 //! The newest messages are in the open batch, which is only in memory.
 
+use std::sync::Arc;
+
+use super::batch::Records;
 use super::live::LiveSet;
 use super::load::{Miss, Need};
 use super::segment::Segment;
 use super::state::SegmentList;
+use crate::types::search_cost;
 use crate::{Footprint, Meta, Scan};
+
+/// A search backwards loads batches only until it has examined this many messages.
+const LOADED_MESSAGES_MAX: usize = 32;
+/// Finding a cached batch costs as much as examining this many messages.
+const BATCH_COST: usize = 16;
 
 impl SegmentList {
     /// The segment that holds `seq`, if it is live.
@@ -57,8 +66,7 @@ impl SegmentList {
 
     pub(super) fn meta(&mut self, found: Option<(usize, u64)>) -> Result<Option<Meta>, Miss> {
         let Some((index, seq)) = found else { return Ok(None) };
-        let records = self.records(index, seq)?;
-        Ok(Some(records.meta(records.find(seq).ok_or_else(|| Miss::damaged(index))?)))
+        self.with_record(index, seq, Need::Records, |record, records, _| Some(records.meta(record)))
     }
 
     /// Replaces `out` with the body of a message. Returns false if there is no such message.
@@ -67,13 +75,11 @@ impl SegmentList {
         // data which nobody reads does not fill the cache. Each read renews the credit.
         self.cache_credit = self.shared.options.cache_bytes;
         let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
-        let (records, bodies) = self.batch(index, seq, Need::Bodies)?;
-        let body = records.find(seq).ok_or_else(|| Miss::damaged(index))?.body();
-        out.clear();
-        out.extend_from_slice(
-            &bodies.as_deref().map_or(&self.open.bodies[..], |bodies| bodies)[body],
-        );
-        Ok(true)
+        self.with_record(index, seq, Need::Bodies, |record, _, bodies| {
+            out.clear();
+            out.extend_from_slice(&bodies[record.body()]);
+            true
+        })
     }
 
     /// The number of messages at or after `seq`. It sums the segments from the nearer end.
@@ -152,5 +158,56 @@ impl SegmentList {
             }
         }
         Ok(Scan::End)
+    }
+
+    /// See [`Partition::find_back`](crate::Partition::find_back).
+    pub(super) fn find_back(
+        &mut self,
+        mut from: u64,
+        limit: usize,
+        matches: &mut dyn FnMut(&[u8]) -> bool,
+    ) -> Result<Option<u64>, Miss> {
+        let (mut cost, mut examined) = (0, 0);
+        while cost < limit {
+            let may_load = examined < LOADED_MESSAGES_MAX;
+            let (live, records) = match self.previous_batch(from, may_load) {
+                Ok(Some(found)) => found,
+                Err(miss) if may_load => return Err(miss),
+                Ok(None) | Err(_) => break,
+            };
+            let all = records.all();
+            let later = records.starting_at(from.saturating_add(1)).len();
+            for record in all[..all.len() - later].iter().rev() {
+                let subject = records.subject(record);
+                // Removed messages count too, or a sparse batch would multiply the work.
+                cost += search_cost(subject);
+                if live.contains(record.seq) {
+                    examined += 1;
+                    if matches(subject) {
+                        return Ok(Some(record.seq));
+                    }
+                }
+            }
+            cost += BATCH_COST;
+            // A repair may have put messages into an earlier segment, where this one had removals.
+            from = all[0].seq.max(live.first).saturating_sub(1);
+        }
+        Ok(None)
+    }
+
+    /// The records of the batch with the last message at or before `seq`, and its live set.
+    fn previous_batch(
+        &mut self,
+        seq: u64,
+        may_load: bool,
+    ) -> Result<Option<(LiveSet, Arc<Records>)>, Miss> {
+        let Some((index, seq)) = self.previous(seq)? else { return Ok(None) };
+        let records = match self.cached_records(index, seq) {
+            Some(records) => records,
+            None if may_load => self.records(index, seq)?,
+            None => return Ok(None),
+        };
+        records.find(seq).ok_or_else(|| Miss::damaged(index))?;
+        Ok(Some((self.live_set(index)?, records)))
     }
 }

@@ -13,6 +13,7 @@
 //! first erasure whose message it may still hold. If the lowest such number is 5, erasures 1 to 4
 //! are complete.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use super::checkpoint::Obsolete;
 use super::compaction::Compaction;
 use super::excision::Excision;
 use super::live::{self, LiveSet};
-use super::load::{Loads, Miss};
+use super::load::{Loads, Miss, Need};
 use super::salvage::Salvage;
 use super::segment::{Erasure, Part, Phase, Segment, Summary};
 use super::store::Shared;
@@ -41,6 +42,8 @@ pub(super) struct SegmentList {
     pub(super) settings: Settings,
     /// In ascending order of sequence.
     pub(super) segments: VecDeque<Segment>,
+    /// The last result of [`position`](Self::position), which the next is likely to repeat.
+    last_position: Cell<usize>,
     /// The newest messages of the active segment.
     pub(super) open: Batch,
     /// How many more bytes of newly written bodies may be cached. Reading a body renews the credit.
@@ -89,6 +92,7 @@ impl SegmentList {
             id,
             settings: Settings::default(),
             segments: VecDeque::new(),
+            last_position: Cell::new(0),
             open: Batch::default(),
             usage: Usage::default(),
             last_seq: 0,
@@ -160,11 +164,9 @@ impl SegmentList {
     /// that a part of the segment must first be loaded from disk or repaired.
     pub(super) fn remove(&mut self, seq: u64, is_erasure: bool) -> Result<Option<Meta>, Miss> {
         let Some((index, live)) = self.locate(seq)? else { return Ok(None) };
-        let records = self.records(index, seq)?;
-        let record = records.find(seq).ok_or_else(|| Miss::damaged(index))?;
-        let meta = records.meta(record);
-        let usage = record.usage();
-        drop(records);
+        let (meta, usage) = self.with_record(index, seq, Need::Records, |record, records, _| {
+            (records.meta(record), record.usage())
+        })?;
         self.remove_located((index, live), seq, usage, is_erasure);
         Ok(Some(meta))
     }
@@ -335,7 +337,14 @@ impl SegmentList {
 
     /// The index of the first segment that ends at or after `seq`.
     pub(super) fn position(&self, seq: u64) -> usize {
-        self.segments.partition_point(|segment| segment.summary.last < seq)
+        let is_before = |segment: &Segment| segment.summary.last < seq;
+        let last = self.last_position.get();
+        let is_same = self.segments.get(last).is_some_and(|segment| !is_before(segment))
+            && (last == 0 || is_before(&self.segments[last - 1]));
+        if !is_same {
+            self.last_position.set(self.segments.partition_point(is_before));
+        }
+        self.last_position.get()
     }
 
     pub(super) fn position_of(&self, key: u64) -> Option<usize> {

@@ -140,7 +140,6 @@ impl Check<'_> {
         };
         let seq = near.seq + self.random.u64(..3) - 1;
         let subject = &*near.subject;
-        let meta = |seq: Option<&u64>| seq.map(|seq| all[seq].meta.clone());
         let after = || all.range(seq..).map(|(key, _)| key);
         let before = || all.range(..=seq).map(|(key, _)| key);
         let has_subject = |seq: &&u64| *all[*seq].meta.subject == *subject;
@@ -150,7 +149,10 @@ impl Check<'_> {
         );
         assert_eq!(self.read(|partition| partition.contains(seq))?, all.contains_key(&seq));
         assert_eq!(self.read(|partition| partition.next_seq(seq))?, after().next().copied());
-        assert_eq!(self.read(|partition| partition.prev_from(seq))?, meta(before().next_back()));
+        assert_eq!(
+            self.read(|partition| partition.find_back(seq, 1, &mut |_| true))?,
+            before().next_back().copied()
+        );
         assert_eq!(self.read(|partition| partition.count_from(seq))?, after().count() as u64);
         let n = self.random.usize(1..all.len() + 2);
         assert_eq!(

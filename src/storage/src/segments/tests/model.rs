@@ -173,10 +173,7 @@ impl Run {
                 |segments| segments.nth_newest(n as u64),
                 |model| model.messages.keys().rev().nth(n).copied(),
             ),
-            6 => self.check(
-                |segments| segments.prev_from(seq),
-                |model| model.messages.range(..=seq).next_back().map(|(_, meta)| meta.clone()),
-            ),
+            6 => self.check_find_back(seq, n),
             7 => self.check(
                 |segments| segments.first_at(time),
                 |model| {
@@ -190,6 +187,22 @@ impl Run {
             8 => self.check_scan(seq),
             _ => self.check_body(seq),
         }
+    }
+
+    /// Searches for the subject of one of the messages that a search always reaches.
+    fn check_find_back(&mut self, from: u64, n: usize) {
+        let near = self.model.messages.range(..=from).rev().take(1 + n % 31).last();
+        let (near, wanted) =
+            near.map(|(seq, meta)| (*seq, meta.subject.to_vec())).unwrap_or_default();
+        let find = |segments: &super::Segments| {
+            let found = segments.find_back(from, usize::MAX, &mut |subject| *subject == *wanted)?;
+            // If that message is lost, the search may or may not reach an earlier one.
+            Ok(found.filter(|seq| *seq >= near))
+        };
+        self.check(find, |model| {
+            let mut range = model.messages.range(near..=from);
+            range.rfind(|(_, meta)| *meta.subject == *wanted).map(|(seq, _)| *seq)
+        });
     }
 
     fn check_scan(&mut self, start: u64) {
@@ -341,6 +354,12 @@ impl Run {
         self.shard.quiesce();
         self.shard.sleep(Duration::from_secs(10));
         self.shard.quiesce();
+        // An erasure in place copies a batch, and waits while the tight disk has no room for that.
+        if self.shard.options.seed % 2 == 1 && self.shard.segments.has_pending_erasure() {
+            self.shard.store.set_free_bytes(8000);
+            self.shard.sleep(Duration::from_secs(10));
+            self.shard.quiesce();
+        }
         self.take_losses();
         assert!(!self.shard.segments.has_pending_erasure());
         assert!(self.may_corrupt || self.shard.verify().errors.is_empty());
