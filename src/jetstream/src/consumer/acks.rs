@@ -72,7 +72,7 @@ pub(super) fn stream_tokens(core: &Core, log: &MessageLog, format: AckFormat) ->
 }
 
 /// Parses a token of decimal digits.
-fn number(token: &[u8]) -> Option<u64> {
+pub(crate) fn number(token: &[u8]) -> Option<u64> {
     let append = |number: u64, byte: &u8| {
         number.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into())
     };
@@ -256,11 +256,12 @@ impl Consumer {
             AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => {}
         }
         // The acknowledgement may have made room below `max_ack_pending`, or made a redelivery due.
-        // Deliver at the end of this turn if anyone waits, and set the timer for the next deadline.
+        // Deliver at the end of this turn if anyone waits. That also sets the timer.
         if self.has_demand() || self.state.has_own_work(core.now) {
             self.wake(core, log.slot);
+        } else {
+            self.arm(core, log.slot);
         }
-        self.arm(core, log.slot);
         let pull =
             if let AckKind::Next(request) = kind { Some(request.trim_ascii()) } else { None };
         Some(Applied { acked, pull, redelivered_up_to })
@@ -358,6 +359,9 @@ impl Consumer {
         stream: StreamRef<'_>,
         ack: AckSubject<'_>,
     ) {
+        if self.config.sample_freq.is_empty() {
+            return;
+        }
         let StreamRef { account, name: stream } = stream;
         let percent = self.config.sample_freq.trim_end_matches('%').parse::<u32>().unwrap_or(0);
         if percent == 0 {

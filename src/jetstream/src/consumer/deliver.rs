@@ -42,7 +42,7 @@ use crate::outbox::Outgoing;
 use crate::quotas::Resource;
 use crate::refusals;
 use crate::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
-use crate::stream::headers::{extend_headers, line};
+use crate::stream::headers::{extend_headers, line, number_line};
 use crate::stream::log::MessageLog;
 use crate::time::{span, stored_at};
 
@@ -147,6 +147,7 @@ impl Consumer {
                     break;
                 }
             }
+            self.write_staged();
         } else {
             // The consumer cannot deliver now, so it gives up its copy of an evicted message.
             self.state.cursor.evicted = None;
@@ -462,7 +463,7 @@ impl Consumer {
         if self.config.ack_policy == AckPolicy::None {
             acked.push(seq);
         } else {
-            self.log(core, change);
+            self.stage(core, change);
         }
         match pull_index {
             Some(pull_index) => {
@@ -497,7 +498,7 @@ fn encode_body<'a>(
     let payload = found.payload();
     let header_len = extend_headers(&mut body, found.headers(), |lines| {
         if headers_only {
-            line(lines, "Nats-Msg-Size", &payload.len().to_string());
+            number_line(lines, "Nats-Msg-Size", payload.len() as u64);
         }
         if let Some(pin) = pin {
             line(lines, "Nats-Pin-Id", pin);

@@ -41,6 +41,8 @@ const CHANGES_MIN: usize = 256;
 const FULL_DISK_DIVISOR: usize = 16;
 /// A state with more entries than this moves into pages. It moves back at [`CHANGES_MIN`] entries.
 const UNPAGED_MAX: usize = 4096;
+/// The capacity for staged changes that an idle consumer keeps.
+const STAGED_BYTES_KEPT: usize = 256;
 /// Encoding this many bytes costs one subject visit.
 const BYTES_PER_VISIT: usize = 32;
 /// `Consumers::encode` stops once it has omitted this many definitions for lack of space.
@@ -56,7 +58,9 @@ pub(crate) struct Persistence {
     /// The number of changes since the last checkpoint. `None` until a checkpoint has been written
     /// or loaded.
     changes: Option<usize>,
-    scratch: Vec<u8>,
+    /// The encoded changes that have yet to be [written](Self::write_staged). Empty between the
+    /// operations of the stream.
+    staged: Vec<u8>,
 }
 
 impl Persistence {
@@ -67,12 +71,12 @@ impl Persistence {
             summary_key: Key::Summary(name).encode().into(),
             pages: None,
             changes: None,
-            scratch: Vec::new(),
+            staged: Vec::new(),
         }
     }
 
-    /// Persists a change that has been applied to `state`.
-    fn log(&mut self, core: &Core, state: &mut AckState, change: Change<'_>) {
+    /// Encodes a change that has been applied to `state`, or writes a checkpoint in its place.
+    fn stage(&mut self, core: &Core, state: &mut AckState, change: Change<'_>) {
         // There is no checkpoint to append to yet. The first checkpoint will include this change.
         let Some(changes) = &mut self.changes else { return };
         *changes += 1;
@@ -91,13 +95,24 @@ impl Persistence {
         if is_due || is_too_long {
             return self.checkpoint(core, state);
         }
-        self.scratch.clear();
-        codec::append(&mut self.scratch, &change);
-        self.table.extend(&self.progress_key, &self.scratch);
-        self.put_summary(state);
+        codec::append(&mut self.staged, &change);
+    }
+
+    fn write_staged(&mut self, state: &AckState) {
+        if !self.staged.is_empty() {
+            self.table.extend(&self.progress_key, &self.staged);
+            self.clear_staged();
+            self.put_summary(state);
+        }
+    }
+
+    fn clear_staged(&mut self) {
+        self.staged.clear();
+        self.staged.shrink_to(STAGED_BYTES_KEPT);
     }
 
     fn checkpoint(&mut self, core: &Core, state: &mut AckState) {
+        self.clear_staged();
         if state.state_len() <= CHANGES_MIN
             && let Some(set) = self.abandon_pages(state)
         {
@@ -135,11 +150,12 @@ impl Persistence {
         Some(pages.set)
     }
 
+    /// No change may be staged, because this uses their buffer.
     fn put_summary(&mut self, state: &AckState) {
         let Some(pages) = &self.pages else { return };
-        self.scratch.clear();
-        codec::append(&mut self.scratch, &Summary::new(pages.set, state));
-        self.table.put(&self.summary_key, &self.scratch);
+        codec::append(&mut self.staged, &Summary::new(pages.set, state));
+        self.table.put(&self.summary_key, &self.staged);
+        self.staged.clear();
     }
 }
 
@@ -182,8 +198,21 @@ impl Consumer {
 
     /// Persists a change that has been applied.
     pub(crate) fn log(&mut self, core: &Core, change: Change<'_>) {
+        self.stage(core, change);
+        self.write_staged();
+    }
+
+    /// Like [`log`](Self::log), but leaves the write to [`write_staged`](Self::write_staged), which
+    /// must follow in the same operation. A round of deliveries thus changes the table only once.
+    pub(super) fn stage(&mut self, core: &Core, change: Change<'_>) {
         if let Some(persistence) = &mut self.persistence {
-            persistence.log(core, &mut self.state, change);
+            persistence.stage(core, &mut self.state, change);
+        }
+    }
+
+    pub(super) fn write_staged(&mut self) {
+        if let Some(persistence) = &mut self.persistence {
+            persistence.write_staged(&self.state);
         }
     }
 

@@ -40,7 +40,7 @@ impl<K: Copy + Ord, V: Copy> DenseMap<K, V> {
     }
 
     pub(super) fn get(&self, key: K) -> Option<&V> {
-        let chunk = self.chunks.range(key..).next().map_or(&self.tail, |(_, chunk)| chunk);
+        let chunk = self.chunk(key);
         search(chunk, key).ok().map(|index| &chunk[index].1)
     }
 
@@ -50,12 +50,22 @@ impl<K: Copy + Ord, V: Copy> DenseMap<K, V> {
     }
 
     pub(super) fn first_key(&self) -> Option<K> {
-        self.chunks.values().next().unwrap_or(&self.tail).front().map(|(key, _)| *key)
+        self.chunks
+            .first_key_value()
+            .map_or(&self.tail, |(_, chunk)| chunk)
+            .front()
+            .map(|(key, _)| *key)
     }
 
     pub(super) fn last_key(&self) -> Option<K> {
         let last = self.tail.back().or_else(|| self.chunks.values().next_back()?.back());
         last.map(|(key, _)| *key)
+    }
+
+    /// The first entry at or after `from`.
+    pub(super) fn first_from(&self, from: K) -> Option<(K, V)> {
+        let first = self.chunks.first_key_value().map_or(&self.tail, |(_, chunk)| chunk).front()?;
+        if first.0 >= from { Some(*first) } else { self.iter_from(from).next() }
     }
 
     /// The entries at or after `from`, in ascending order.
@@ -103,9 +113,33 @@ impl<K: Copy + Ord, V: Copy> DenseMap<K, V> {
         std::mem::take(self).chunks.into_values().map(drop)
     }
 
-    /// The chunk into which `key` belongs, with its key in `chunks` unless it is the tail.
+    /// Whether `key` is known to belong into the tail without a search of the tree.
+    fn is_in_tail(&self, key: K) -> bool {
+        self.chunks.is_empty() || self.tail.front().is_some_and(|(first, _)| *first <= key)
+    }
+
+    /// The chunk into which `key` belongs. Deliveries are usually at one end of the map, and
+    /// acknowledgements at the other, so those are tried first.
+    fn chunk(&self, key: K) -> &Chunk<K, V> {
+        if self.is_in_tail(key) {
+            return &self.tail;
+        }
+        let first = self.chunks.first_key_value().filter(|(bound, _)| key <= **bound);
+        first.or_else(|| self.chunks.range(key..).next()).map_or(&self.tail, |(_, chunk)| chunk)
+    }
+
+    /// Like [`chunk`](Self::chunk), with its key in `chunks` unless it is the tail.
     fn chunk_mut(&mut self, key: K) -> (Option<K>, &mut Chunk<K, V>) {
-        match self.chunks.range_mut(key..).next() {
+        if self.is_in_tail(key) {
+            return (None, &mut self.tail);
+        }
+        let is_first = self.chunks.first_key_value().is_some_and(|(bound, _)| key <= *bound);
+        let found = if is_first {
+            self.chunks.iter_mut().next()
+        } else {
+            self.chunks.range_mut(key..).next()
+        };
+        match found {
             Some((bound, chunk)) => (Some(*bound), chunk),
             None => (None, &mut self.tail),
         }
@@ -164,6 +198,7 @@ mod tests {
             let key = random.u32(..1500);
             assert_eq!((map.get(key), map.len()), (model.get(&key), model.len()));
             assert!(map.keys_from(key).take(3).eq(model.range(key..).take(3).map(|(key, _)| *key)));
+            assert_eq!(map.first_from(key), model.range(key..).next().map(|(key, it)| (*key, *it)));
             assert_eq!(map.first_key().as_ref(), model.keys().next());
             assert_eq!(map.last_key().as_ref(), model.keys().next_back());
         }

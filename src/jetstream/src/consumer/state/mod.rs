@@ -308,7 +308,7 @@ impl AckState {
 
     /// Revises the first pending message at or after `from`, and returns its sequence.
     pub(super) fn revise(&mut self, revision: Revision, from: u64) -> Option<u64> {
-        let (seq, pending) = self.pending.iter_from(from).next()?;
+        let (seq, pending) = self.pending.first_from(from)?;
         match revision {
             Revision::AckWait if !pending.is_delayed => self.start_ack_wait(seq, pending.since),
             Revision::MaxDeliver if self.redeliveries.contains(seq) => {
@@ -888,6 +888,6 @@ impl AckState {
     /// The first pending message above the ack floor, which is what holds the floor back. A
     /// redriven message can be pending below the floor, and does not count.
     fn first_above_floor(&self) -> Option<(u64, Pending)> {
-        self.pending.iter_from(self.ack_floor.stream_seq.saturating_add(1)).next()
+        self.pending.first_from(self.ack_floor.stream_seq.saturating_add(1))
     }
 }
