@@ -479,19 +479,21 @@ impl SourceTracker {
 /// fields may be missing.
 pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
     let text = std::str::from_utf8(value).ok()?.trim_end();
-    let mut fields = text.split(' ');
+    // A pattern of one `char` starts a vectorized search for each of these short fields.
+    let mut fields = text.split([' ']);
     let (name, seq) = (fields.next()?, fields.next()?.parse().ok()?);
     let (filter, destination) = (fields.next()?, fields.next()?);
     let identity = fields.nth(1).unwrap_or_default().into();
-    let key = format!("{name} {filter} {destination}");
+    let key = [name, filter, destination].join(" ");
     Some((key, SourceProgress { seq, identity, latest: None }))
 }
 
 /// Formats `Nats-Stream-Source`. `subject` is the subject in the origin stream.
 pub(crate) fn write_header(key: &str, seq: u64, subject: &str, identity: &str) -> String {
-    let (name, rest) = key.split_once(' ').unwrap_or((key, "> >"));
-    let value = format!("{name} {seq} {rest} {subject} {identity}");
-    value.trim_end().to_owned()
+    let (name, rest) = key.split_once([' ']).unwrap_or((key, "> >"));
+    let mut value = [name, &seq.to_string(), rest, subject, identity].join(" ");
+    value.truncate(value.trim_end().len());
+    value
 }
 
 #[cfg(test)]

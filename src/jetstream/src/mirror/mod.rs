@@ -566,9 +566,9 @@ impl Sources {
             let subject = String::from_utf8_lossy(subject);
             Some(write_header(&upstream.key, seq, &subject, &upstream.identity))
         };
-        let mut body = Vec::with_capacity(message.body.len() + 128);
-        let header_len = copy_headers(&mut body, block, source.as_deref());
-        body.extend_from_slice(payload);
+        core.scratch.clear();
+        let header_len = copy_headers(&mut core.scratch, block, source.as_deref());
+        let body = [&core.scratch[..], payload].concat();
         let origin = if is_mirror {
             Origin::Mirror(seq, delivery.time)
         } else {

@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 use super::config::{External, Source};
 use super::origin::OriginApi;
 use crate::bus::Subscription;
-use crate::consumer::SequencePair;
 use crate::consumer::config::{
     AckPolicy, ConsumerConfig, DeliverPolicy, HEARTBEAT_OF_FLOW_ACKS_MAX,
 };
+use crate::consumer::{SequencePair, acks};
 use crate::core::{Core, Timer};
 use crate::date::Date;
 use crate::error::{ApiError, FLOW_CONTROL_STALLED, STREAM_OFFLINE, UNAVAILABLE};
@@ -199,13 +199,12 @@ const UNREACHABLE_DOUBLINGS_MAX: u32 = 2;
 impl<'a> Delivery<'a> {
     /// Parses an acknowledgement subject, with or without the domain and account hash.
     pub(crate) fn parse(reply: &'a [u8]) -> Option<Self> {
-        let text = std::str::from_utf8(reply).ok()?.strip_prefix("$JS.ACK.")?;
-        let count = text.split('.').count();
+        let fields = reply.strip_prefix(b"$JS.ACK.")?;
         // In the longer form, the domain and the account hash precede the stream's name.
-        let ahead = if count >= 9 { 2 } else { 0 };
-        let mut tokens = text.split('.').skip(ahead + 1);
-        let consumer = tokens.next()?;
-        let mut number = || tokens.next()?.parse::<u64>().ok();
+        let ahead = if subject::token_count(fields) >= 9 { 2 } else { 0 };
+        let mut tokens = fields.split(|byte| *byte == b'.').skip(ahead + 1);
+        let consumer = std::str::from_utf8(tokens.next()?).ok()?;
+        let mut number = || acks::number(tokens.next()?);
         Some(Self {
             consumer,
             deliveries: number()?,
