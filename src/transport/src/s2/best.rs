@@ -3,9 +3,12 @@
 //!
 //! It uses *hash chains*. A table has the latest position for each hash of four bytes, and each
 //! position links to the previous position with the same hash. The search follows that chain,
-//! newest first, and keeps the match that saves the most bytes. It compares at most 8 candidates,
-//! and stops at a match of 256 bytes, so highly repetitive input is no more expensive than other
-//! input.
+//! newest first, and keeps the match that saves the most bytes.
+//!
+//! In records with common fields, a long match lies far down that chain. But a longer match must
+//! also have the byte at which the best one has ended, so a second search follows the chain of the
+//! four bytes that end there. Both searches take only a few steps, so highly repetitive input is no
+//! more expensive than other input.
 //!
 //! In this file, `at` is the position being searched, `emitted` is the end of what has been
 //! encoded, and `repeat` is the offset of the previous copy, which is cheaper to use again.
@@ -18,8 +21,9 @@ use super::writer::{Incompressible, Writer};
 /// Log2 of the number of chain heads.
 const BITS: u32 = 16;
 
-/// Maximum candidates compared per position.
-const CANDIDATES_MAX: usize = 8;
+/// Maximum candidates compared per position, from the chains of a match's start and of its end.
+const BY_START_MAX: usize = 3;
+const BY_END_MAX: usize = 4;
 
 /// A match of this many bytes is taken without looking for a longer one.
 const NICE_LENGTH: usize = 256;
@@ -106,10 +110,10 @@ impl Chains<'_> {
         repeat: usize,
     ) -> Option<Match> {
         let bytes = Some(low_half(load_u64(uncompressed, at)));
-        let mut best: Option<Match> = None;
+        let mut best = None;
         // Makes the match at `candidate` the best if it saves more bytes (`gain`). Returns the
         // match's length from `at` on, or 0 if the candidate is ruled out.
-        let mut consider = |candidate: usize| -> usize {
+        let consider = |best: &mut Option<Match>, candidate: usize| -> usize {
             let taken = best.map_or(0, |found| found.start + found.length);
             // `taken` is the position after the best match so far. A candidate can reach further
             // only if it also matches the byte there, so test that byte before comparing the rest.
@@ -123,28 +127,40 @@ impl Chains<'_> {
             let back = common_before(uncompressed, candidate, at, emitted);
             let found = Match::new(at - back, at - candidate, length + back, repeat);
             if found.gain > best.map_or(0, |best| best.gain) {
-                best = Some(found);
+                *best = Some(found);
             }
             length
         };
         if repeat != 0 {
-            consider(at - repeat);
+            consider(&mut best, at - repeat);
         }
-        let mut candidate = self.heads.at(slot(load_u64(uncompressed, at)));
-        for _ in 0..CANDIDATES_MAX {
-            // Positions descend along a chain. An entry left from an earlier block reads as a
-            // position beyond this block, so it ends the chain here or in the test of `next` below.
-            if candidate >= at || consider(candidate) >= NICE_LENGTH {
+        for candidate in self.chain(load_u64(uncompressed, at), at).take(BY_START_MAX) {
+            if consider(&mut best, candidate) >= NICE_LENGTH {
                 break;
             }
-            let next = self.previous[candidate] as usize;
-            if next >= candidate {
-                break;
+        }
+        if let Some(Match { start, length, .. }) = best
+            && let Some(last_bytes) = load_u32(uncompressed, start + length - 3)
+        {
+            let ahead = start + length - 3 - at;
+            let ends = self.chain(last_bytes.into(), at).take(BY_END_MAX);
+            for candidate in ends.map_while(|end| end.checked_sub(ahead)) {
+                consider(&mut best, candidate);
             }
-            candidate = next;
         }
         self.insert(uncompressed, at);
         best
+    }
+
+    /// The positions before `at` with the hash of the low four bytes of `word`, newest first.
+    #[inline]
+    fn chain(&self, word: u64, at: usize) -> impl Iterator<Item = usize> {
+        // Positions descend along a chain. An entry left from an earlier block reads as a position
+        // beyond this block, and so ends the chain.
+        let newest = Some(self.heads.at(slot(word))).filter(|position| *position < at);
+        std::iter::successors(newest, |position| {
+            Some(self.previous[*position] as usize).filter(|next| next < position)
+        })
     }
 
     #[inline]
@@ -158,4 +174,28 @@ impl Chains<'_> {
 #[inline]
 const fn slot(word: u64) -> usize {
     hash::<BITS>(word, 4)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_found_behind_many_others_that_begin_alike() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut record = || {
+            let fields = std::iter::repeat_with(|| random.u8(..)).take(40);
+            b"common".iter().copied().chain(fields).collect::<Vec<_>>()
+        };
+        let records: Vec<u8> = (0..30).flat_map(|_| record()).collect();
+        let input = [&records, &records[..46], &[0; MARGIN]].concat();
+        let mut best = Best::new();
+        best.previous.resize(input.len(), 0);
+        let heads = best.heads.begin(input.len().try_into().unwrap());
+        let mut chains = Chains { heads, previous: &mut best.previous };
+        let at = records.len();
+        (0..at).for_each(|position| chains.insert(&input, position));
+        let found = chains.find(&input, at, at, 0).unwrap();
+        assert_eq!((found.offset, found.length), (at, 46));
+    }
 }
