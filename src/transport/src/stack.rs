@@ -13,6 +13,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use ringmesh_base::ids::AccountId;
 use ringmesh_ring::Time;
 
 use super::adaptive::AdaptiveLevel;
@@ -22,8 +23,8 @@ use super::websocket::upgrade::Cookies;
 use super::websocket::{Deflate, FrameError, Limits, WebSocket};
 use super::{Compression, Level, Mode};
 
-/// Scratch buffers and tables shared by all connections of a shard. They carry no connection state
-/// between calls.
+/// Scratch buffers and tables shared by all connections of a shard. No connection depends on what
+/// they hold between calls.
 #[derive(Default)]
 pub struct Scratch {
     encoder: Encoder,
@@ -114,6 +115,13 @@ impl Transport {
     pub fn set_message_limits(&mut self, limits: Limits) {
         if let Some(websocket) = &mut self.websocket {
             websocket.set_limits(limits);
+        }
+    }
+
+    /// Lets a WebSocket reuse the compressed output of its account's other connections.
+    pub fn set_account(&mut self, account: AccountId) {
+        if let Some(websocket) = &mut self.websocket {
+            websocket.account = Some(account);
         }
     }
 

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
+use ringmesh_base::ids::AccountId;
 
 use super::{FrameError, too_large};
 
@@ -36,24 +37,29 @@ pub struct Deflate {
 /// A message that has been compressed.
 #[derive(Default)]
 struct Recent {
+    /// Only this account may reuse the output. Otherwise a tenant could tell from the time of a
+    /// delivery whether it has guessed another's message.
+    account: Option<AccountId>,
     uncompressed: Vec<u8>,
     compressed: Vec<u8>,
 }
 
 impl Deflate {
     /// Compresses `uncompressed`. Returns `None` if the compressor has not finished, in which case
-    /// the message must be sent as it is.
-    pub(super) fn deflate(&mut self) -> Option<&[u8]> {
-        let is_same = |recent: &Recent| recent.uncompressed == self.uncompressed;
+    /// the message must be sent as it is. `account` is the recipient's, once it is known.
+    pub(super) fn deflate(&mut self, account: Option<AccountId>) -> Option<&[u8]> {
+        let is_same =
+            |recent: &Recent| recent.account == account && recent.uncompressed == self.uncompressed;
         if let Some(at) = self.recent.iter().position(is_same) {
             return Some(&self.recent[at].compressed);
         }
         let len = self.run_compressor()?;
         let compressed = &self.compressed[..len];
-        if self.uncompressed.len() <= RECENT_BYTES_MAX {
+        if account.is_some() && self.uncompressed.len() <= RECENT_BYTES_MAX {
             let oldest =
                 if self.recent.len() == RECENT_MAX { self.recent.pop_front() } else { None };
             let mut recent = oldest.unwrap_or_default();
+            recent.account = account;
             self.uncompressed.clone_into(&mut recent.uncompressed);
             compressed.clone_into(&mut recent.compressed);
             self.recent.push_back(recent);
@@ -134,7 +140,7 @@ mod tests {
 
     fn deflate(state: &mut Deflate, text: &[u8]) -> Vec<u8> {
         state.uncompressed = text.to_vec();
-        let compressed = state.deflate().unwrap().to_vec();
+        let compressed = state.deflate(Some(AccountId::GLOBAL)).unwrap().to_vec();
         state.trim();
         compressed
     }
@@ -147,6 +153,18 @@ mod tests {
         state.compress = None;
         let second: Vec<_> = batch.iter().map(|piece| deflate(&mut state, piece)).collect();
         assert!(first == second && state.compress.is_none());
+    }
+
+    #[test]
+    fn output_is_reused_only_within_a_known_account() {
+        let (one, other) = (Some(AccountId::GLOBAL), Some(AccountId::SYSTEM));
+        for (first, second) in [(one, other), (one, None), (None, None)] {
+            let mut state = Deflate { uncompressed: vec![7; 1000], ..Deflate::default() };
+            state.deflate(first).unwrap();
+            state.compress = None;
+            state.deflate(second).unwrap();
+            assert!(state.compress.is_some(), "{first:?}, {second:?}");
+        }
     }
 
     #[test]

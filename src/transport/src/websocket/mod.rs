@@ -18,6 +18,7 @@ pub mod upgrade;
 use std::fmt;
 
 pub use deflate::Deflate;
+use ringmesh_base::ids::AccountId;
 
 use super::Progress;
 
@@ -31,6 +32,8 @@ pub struct Limits {
 /// One end of a WebSocket connection after the handshake.
 pub struct WebSocket {
     limits: Limits,
+    /// The account of the peer, once it has logged in.
+    pub(super) account: Option<AccountId>,
     /// Whether `permessage-deflate` was negotiated.
     compresses: bool,
     /// Whether inbound frames must be masked.
@@ -131,6 +134,7 @@ impl WebSocket {
     pub fn new(negotiated: upgrade::Negotiated, response: Vec<u8>, limits: Limits) -> Self {
         Self {
             limits,
+            account: None,
             compresses: negotiated.compresses,
             is_masked: negotiated.is_masked,
             mask_seed: negotiated.mask_seed,
@@ -404,7 +408,8 @@ impl WebSocket {
             return;
         }
         let compresses = self.compresses && buffer.len() > COMPRESSED_MIN;
-        let (mut first, payload) = match compresses.then(|| deflate.deflate()).flatten() {
+        let (mut first, payload) = match compresses.then(|| deflate.deflate(self.account)).flatten()
+        {
             Some(compressed) => (BINARY | COMPRESSED, compressed),
             None => (BINARY, &deflate.uncompressed[..]),
         };
