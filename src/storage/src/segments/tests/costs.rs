@@ -30,6 +30,30 @@ fn cold_get_reads_a_footer_and_one_batch() {
 }
 
 #[test]
+fn a_search_backwards_goes_far_only_in_cached_batches() {
+    const COUNT: u64 = 5000;
+    let mut shard = cold(COUNT, 128);
+    let examined = |shard: &mut Shard, wanted| {
+        shard.wait(|segments| {
+            let mut count = 0;
+            let found = segments.find_back(COUNT, 2000, &mut |_| {
+                count += 1;
+                count == wanted
+            })?;
+            Ok((count, found))
+        })
+    };
+    let (count, found) = examined(&mut shard, 1000);
+    assert!(found.is_none() && (32..300).contains(&count), "{count}");
+    for seq in 1..=COUNT {
+        assert!(shard.wait(|segments| segments.get(seq)).is_some());
+    }
+    assert_eq!(examined(&mut shard, 1000), (1000, Some(COUNT - 999)));
+    let (count, found) = examined(&mut shard, 3000);
+    assert!(found.is_none() && count < 2200, "{count}");
+}
+
+#[test]
 fn small_store_is_scrubbed_within_seconds_of_its_start() {
     let mut shard = cold(8000, 128);
     let (path, _) = &shard.files()[0];
