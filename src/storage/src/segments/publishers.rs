@@ -106,6 +106,11 @@ impl Publishers {
         }
     }
 
+    /// The partitions that have lately had publishers or waiting consumers.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.clients.keys().map(|(id, _)| *id)
+    }
+
     /// When [`end_turn`](Self::end_turn) may have to give up the claim.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.clients.first_key_value().map(|(_, until)| *until)

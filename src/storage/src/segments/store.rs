@@ -220,6 +220,11 @@ impl SegmentStore {
         [now, self.shared.deadline.get(), scrub, claim].into_iter().flatten().min()
     }
 
+    /// Whether a partition that `selects` accepts has lately had clients that wait for the WAL.
+    pub(crate) fn has_clients(&self, selects: impl FnMut(PartitionId) -> bool) -> bool {
+        self.shared.publishers.borrow().partitions().any(selects)
+    }
+
     /// The bytes that wait to be written. The owner must apply backpressure to bound them.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.shared.buffered_bytes.get() + self.shared.queued_bytes.get()

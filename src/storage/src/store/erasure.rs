@@ -52,6 +52,8 @@ pub(super) struct Erasures {
     sealed_bytes: u64,
     /// When the last scrub ended.
     ended_at: Option<Time>,
+    /// A partition without an erasure in the last scrub had clients when it ended.
+    has_bystanders: bool,
 }
 
 impl Erasures {
@@ -96,6 +98,8 @@ impl Durable {
         let is_done = self.wal.is_renewed() && !self.checkpointer.is_rewriting();
         if is_done && let Some(scrubbed) = self.erasures.scrubbing.take() {
             self.erasures.ended_at = Some(self.io.now());
+            self.erasures.has_bystanders =
+                self.segments.has_clients(|id| !scrubbed.contains_key(&id));
             for (id, (log, number)) in scrubbed {
                 log.on_scrubbed(number);
                 self.ready.insert(id);
@@ -129,15 +133,19 @@ impl Durable {
     pub(super) fn erasure_pause(&self) -> Duration {
         let growth = self.wal.sealed_bytes() - self.erasures.sealed_bytes;
         let quiet_bytes = self.options.wal_file_bytes_min / QUIET_FRACTION;
+        let quiet_pause = self.options.erasure_pause / QUIET_SPEEDUP;
         if self.schedule.is_closing {
             Duration::ZERO
-        } else if growth < quiet_bytes {
-            // The pause protects other writers, so it grows with what they write. A writer that
-            // would end the quiet within the longest pause moves the pause's end faster than time
-            // passes.
-            (self.options.erasure_pause / QUIET_SPEEDUP).mul_f64(growth as f64 / quiet_bytes as f64)
-        } else {
+        } else if growth >= quiet_bytes {
             self.options.erasure_pause
+        } else if self.erasures.has_bystanders {
+            // However little they write, they would wait for the fsyncs of one scrub after another.
+            quiet_pause
+        } else {
+            // Only the erasing partitions' own writers need the pause, so it grows with what they
+            // write. One that would end the quiet within the longest pause moves the pause's end
+            // faster than time passes.
+            quiet_pause.mul_f64(growth as f64 / quiet_bytes as f64)
         }
     }
 

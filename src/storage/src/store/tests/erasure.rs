@@ -64,6 +64,24 @@ fn erasures_hardly_pause_if_nothing_else_is_written() {
 }
 
 #[test]
+fn erasures_pause_beside_a_light_writer() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 1);
+    let (eraser, light) = (server.create(A), server.create(B));
+    (1..=10).for_each(|seq| server.publish(&eraser, &marker(seq)));
+    server.wait(Duration::from_secs(2));
+    let start = server.now;
+    for seq in 1..=10 {
+        server.publish(&light, b"light");
+        eraser.erase(seq);
+        server.commit(&eraser);
+        while eraser.has_pending_erasure() {
+            server.wait(Duration::from_millis(1));
+        }
+    }
+    assert!(server.now.since(start) >= 9 * Duration::from_millis(25));
+}
+
+#[test]
 #[ignore = "slow"]
 fn erasures_renew_a_busy_wal_at_a_bounded_rate() {
     let mut server = Server::with(Options::new("/store".into(), 1), 1);
