@@ -4,8 +4,8 @@
 //! calls, such as a write to the write-ahead log, and jobs, such as a checkpoint.
 //!
 //! The number of threads is fixed, and all start together, so a later shortage of threads cannot
-//! fail an operation. The threads do nothing but disk work, because a hung disk may occupy them
-//! all.
+//! fail an operation. A hung disk may occupy them all, so they do only work that needs the disk
+//! anyway.
 //!
 //! Each operation belongs to a [`Strand`]: a sequence of one ring's operations that run one at a
 //! time and in order, such as its log writes. Each strand belongs to a [`Class`], which limits how
