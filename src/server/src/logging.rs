@@ -590,13 +590,7 @@ fn is_stamp(text: &str) -> bool {
 }
 
 fn zone(options: &LogOptions) -> TimeZone {
-    if options.utc {
-        return TimeZone::UTC;
-    }
-    // `TimeZone::system` first lists the whole time zone database, which takes a fifth of the
-    // server's start. Without `TZ`, it would then arrive at this file.
-    let file = std::env::var_os("TZ").is_none().then(|| fs::read("/etc/localtime").ok()).flatten();
-    file.and_then(|data| TimeZone::tzif("Local", &data).ok()).unwrap_or_else(TimeZone::system)
+    if options.utc { TimeZone::UTC } else { TimeZone::system() }
 }
 
 /// The log destination.
