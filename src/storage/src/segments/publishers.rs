@@ -107,8 +107,8 @@ impl Publishers {
     }
 
     /// The partitions that have lately had publishers or waiting consumers.
-    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.clients.keys().map(|(id, _)| *id)
+    pub(super) fn partitions(&self, now: Time) -> impl Iterator<Item = PartitionId> {
+        self.clients.iter().filter(move |(_, until)| **until > now).map(|((id, _), _)| *id)
     }
 
     /// When [`end_turn`](Self::end_turn) may have to give up the claim.

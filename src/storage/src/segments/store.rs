@@ -222,7 +222,7 @@ impl SegmentStore {
 
     /// Whether a partition that `selects` accepts has lately had clients that wait for the WAL.
     pub(crate) fn has_clients(&self, selects: impl FnMut(PartitionId) -> bool) -> bool {
-        self.shared.publishers.borrow().partitions().any(selects)
+        self.shared.publishers.borrow().partitions(self.shared.io.now()).any(selects)
     }
 
     /// The bytes that wait to be written. The owner must apply backpressure to bound them.

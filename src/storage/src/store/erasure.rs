@@ -129,7 +129,8 @@ impl Durable {
         is_ready.then(|| ended_at.map_or(Time::ZERO, |at| at + pause()))
     }
 
-    /// The pause after a scrub, which depends on how much the WAL has grown since the scrub began.
+    /// The pause after a scrub. It depends on how much the WAL has grown since the scrub began, and
+    /// on whether other partitions have clients.
     pub(super) fn erasure_pause(&self) -> Duration {
         let growth = self.wal.sealed_bytes() - self.erasures.sealed_bytes;
         let quiet_bytes = self.options.wal_file_bytes_min / QUIET_FRACTION;

@@ -48,9 +48,13 @@ fn an_erasure_completes_while_later_ones_arrive() {
 #[test]
 fn erasures_hardly_pause_if_nothing_else_is_written() {
     let mut server = Server::with(Options::new("/store".into(), 1), 1);
-    let partition = server.create(A);
-    (1..=10).for_each(|seq| server.publish(&partition, &marker(seq)));
-    server.wait(Duration::from_secs(2));
+    let (partition, idle) = (server.create(A), server.create(B));
+    // The other stream's publisher has long left, while this stream's has stayed.
+    server.publish(&idle, b"early");
+    for seq in 1..=10 {
+        server.publish(&partition, &marker(seq));
+        server.wait(Duration::from_secs(2));
+    }
     let start = server.now;
     for seq in 1..=10 {
         partition.erase(seq);
