@@ -338,6 +338,11 @@ impl LoginDriver<'_> {
         }
         let Some(client) = self.conns.sessions.known_mut(slot) else { return };
         client.open(identity);
+        if let Some(transport) =
+            self.conns.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
+        {
+            transport.set_account(client.account);
+        }
         self.logins.long.remove(client.cid);
         let account = self.cx.options.accounts.get(client.account);
         let was_limited = client.rate_limiter.is_some();

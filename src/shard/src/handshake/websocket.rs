@@ -213,9 +213,8 @@ impl LeafDriver<'_> {
 }
 
 impl Connections {
-    /// Once the session is authenticated, raises the transport's message size limit, and tells it
-    /// the account.
-    pub(crate) fn update_websocket(&mut self, cx: &Context, slot: ConnSlot) {
+    /// Raises the transport's message size limit once the session is authenticated.
+    pub(crate) fn set_message_limits(&mut self, cx: &Context, slot: ConnSlot) {
         // Earlier input of the same read may have closed the connection.
         let Some(client) = self.sessions.get(slot) else { return };
         let may_be_framed =
@@ -227,7 +226,6 @@ impl Connections {
         {
             let largest = usize::try_from(cx.options.limits.max_payload).unwrap_or(usize::MAX);
             transport.set_message_limits(Limits { message_max: largest.saturating_add(LINES_MAX) });
-            transport.set_account(client.account);
         }
     }
 

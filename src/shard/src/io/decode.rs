@@ -102,7 +102,7 @@ impl Reader<'_> {
     /// Decodes and processes one chunk of input. Returns whether more remains.
     fn decode_input(&mut self, token: Token, bytes: &[u8]) -> Progress {
         let slot = ConnSlot::of(token);
-        self.conns.update_websocket(self.cx, slot);
+        self.conns.set_message_limits(self.cx, slot);
         // Earlier input of the same read may have closed the connection and freed its slot.
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return Progress::Done };
         let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
