@@ -202,8 +202,10 @@ func medians(samples []sample) sample {
 func tabulate(results []result) {
 	bounds := []float64{0.25, 0.5, 0.7, 1}
 	fmt.Print("\n| ratio |")
+	lower := 0.0
 	for _, bound := range bounds {
-		fmt.Printf(" ≤ %g |", bound)
+		fmt.Printf(" %g to %g |", lower, bound)
+		lower = bound
 	}
 	fmt.Printf(" more |\n|---|%s\n", strings.Repeat("--:|", len(bounds)+1))
 	line := func(label string, ratio func(result) float64) {
