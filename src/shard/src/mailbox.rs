@@ -362,9 +362,9 @@ impl Engine {
                 self.flow.budget.spend_change();
                 self.subscriptions().on_peer_interest(from, &side, &key, change);
             }
-            ShardMessage::LimitedMember { key, change } => {
+            ShardMessage::LimitedMember { key, limit, change } => {
                 self.flow.budget.spend_change();
-                self.routing.router.departures.count_limited(from, key.key(), change);
+                self.routing.router.departures.count_limited(from, key.key(), limit, change);
             }
             ShardMessage::HasNatsServer(has_any) => {
                 self.routing.router.departures.set_foreign_shard(from, has_any);

@@ -1,6 +1,8 @@
 //! Queue groups span the cluster.
 
-use ringmesh_test_support::client::{await_interest, await_interest_all, encode_pub};
+use ringmesh_test_support::client::{
+    Event, await_interest, await_interest_all, credentials, encode_pub,
+};
 use ringmesh_test_support::{Client, Kind, Layout, Plan, on_each_layout};
 
 /// Each client's queue delivery count, once all messages have arrived.
@@ -179,5 +181,75 @@ pub(crate) fn check_members_that_leave(connect: impl Fn() -> Client, mut stayer:
             assert!(numbers.eq(0..JOBS), "{} copies, limit: {has_limit}", copies.len());
             assert_eq!(jobs.len() + rest.len(), JOBS, "limit: {has_limit}");
         }
+    }
+}
+
+/// A shard cannot pass on what its member refuses, because the nats-server's plain subscriber would
+/// get it twice. So the publisher's shard must not pick such a member, but only for what it denies.
+#[test]
+fn member_with_a_deny_rule_beside_a_nats_server_loses_no_job_and_keeps_its_share() {
+    const JOBS: usize = 2000;
+    let config = |denied: &str| {
+        format!(
+            "accounts {{
+                A {{
+                    users: [
+                        {{user: all, password: p}},
+                        {{user: own, password: p, permissions: {{subscribe: {{deny: {denied}}}}}}},
+                    ]
+                    exports: [{{stream: 'work.*'}}]
+                }}
+                B {{
+                    users: [
+                        {{user: far, password: p, permissions: {{subscribe: {{deny: b.{denied}}}}}}},
+                    ]
+                    imports: [{{stream: {{account: A, subject: 'work.*'}}, prefix: b}}]
+                }}
+            }}"
+        )
+    };
+    let layout = Layout(vec![Kind::Ringmesh { shards: 4 }, Kind::NatsServer]);
+    for (user, filter) in [("own", "work.*"), ("far", "b.work.*")] {
+        let mut cluster = Plan::new(&layout).top(&config("work.one")).start();
+        let login = |node, user| cluster.client_with(node, &credentials(user, "p"));
+        let (mut publisher, mut stayer) = (login(0, "all"), login(1, "all"));
+        let plain = stayer.subscribe("work.*");
+        stayer.queue_subscribe("work.*", "group");
+        await_interest(&mut publisher, &mut stayer);
+        let mut members: Vec<Client> = (0..4).map(|_| login(0, user)).collect();
+        for member in &mut members {
+            member.queue_subscribe(filter, "group");
+            member.flush();
+        }
+        // The numbers of jobs that each of `members` gets.
+        let mut shares = |subject: &str, members: &mut [Client]| {
+            (0..JOBS).for_each(|_| publisher.publish(subject, ""));
+            await_interest(&mut publisher, &mut stayer);
+            let (copies, rest): (Vec<_>, Vec<_>) =
+                stayer.take_all().into_iter().partition(|message| message.sid == plain);
+            let take = |member: &mut Client| {
+                member.flush();
+                member.take_all().len()
+            };
+            let shares: Vec<usize> = members.iter_mut().map(take).collect();
+            assert_eq!(copies.len(), JOBS, "{user}, {subject}");
+            assert_eq!(shares.iter().sum::<usize>() + rest.len(), JOBS, "{user}, {subject}");
+            shares
+        };
+        assert_eq!(shares("work.one", &mut members), [0; 4], "{user}");
+        assert!(!shares("work.two", &mut members).contains(&0), "{user}");
+
+        // The reload ends these subscriptions, which shows when it has reached each member.
+        for member in &mut members {
+            member.subscribe(&filter.replace('*', "two"));
+            member.flush();
+        }
+        cluster.reload(0, |plan| plan.top = config("work.two"));
+        for member in &mut members {
+            assert!(matches!(member.next_event(), Event::Error(_)));
+            member.flush();
+        }
+        assert_eq!(shares("work.two", &mut members), [0; 4], "{user}");
+        assert!(!shares("work.one", &mut members).contains(&0), "{user}");
     }
 }

@@ -10,16 +10,19 @@
 //! - With an auto-unsubscribe limit, it could not take them. Shards therefore tell each other of
 //!   such *limited* members, and pick a shard that has no others only as a last resort.
 //! - If its connection has closed, it loses what was on its way, as on nats-server.
+//!
+//! A member whose deny list covers some of its subjects is limited too, for those subjects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ringmesh_auth::account::imports::StreamImport;
-use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet, SubscriptionId};
 use ringmesh_base::subject::{self, Name};
 use ringmesh_base::work;
 use ringmesh_ring::Token;
 
+use super::limited::{Limit, LimitedMembers};
 use super::publish::Publication;
 use super::redirect::link_to;
 use super::shadows::may_be_imported;
@@ -35,15 +38,15 @@ pub struct Departures {
     /// The other shards that have such a link.
     foreign_shards: ShardSet,
     /// This shard's limited members, with the interest under which they were announced.
-    own_limited: BTreeMap<SubscriptionId, Vec<SharedKey>>,
-    /// How many limited members other shards have, by the name of their group.
-    limited: BTreeMap<(ShardId, AccountId), GroupCounts>,
+    own_limited: BTreeMap<SubscriptionId, LimitedInterest>,
+    limited: LimitedMembers,
     /// Members that have unsubscribed, by the number of their barrier.
     departed: BTreeMap<u32, Departed>,
     next_barrier: u32,
 }
 
-type GroupCounts = BTreeMap<Box<[u8]>, u32>;
+/// The interest of a limited member, in its own account and through each stream import.
+pub type LimitedInterest = Vec<(SharedKey, Limit)>;
 
 /// A member that has unsubscribed, and that other shards may still pick.
 struct Departed {
@@ -86,21 +89,18 @@ impl Departures {
     }
 
     /// Records that another shard has gained (`change` is 1) or lost (-1) a limited member.
-    pub fn count_limited(&mut self, shard: ShardId, key: InterestKey<'_>, change: i32) {
-        let Some(group) = key.queue.map(Name::as_bytes) else { return };
-        let groups = self.limited.entry((shard, key.account)).or_default();
-        let count = groups.entry(group.into()).or_default();
-        *count = count.saturating_add_signed(change);
-        if *count == 0 {
-            groups.remove(group);
-        }
-        if groups.is_empty() {
-            self.limited.remove(&(shard, key.account));
-        }
+    pub fn count_limited(
+        &mut self,
+        from: ShardId,
+        key: InterestKey<'_>,
+        limit: Limit,
+        change: i32,
+    ) {
+        self.limited.count(from, key, limit, change);
     }
 
-    /// Forgets a subscription that has ended. Returns what [`Router::limit`] has returned for it.
-    pub fn take_limited(&mut self, id: SubscriptionId) -> Vec<SharedKey> {
+    /// Forgets a subscription's limit. Returns what [`Router::note_limit`] has returned for it.
+    pub fn take_limited(&mut self, id: SubscriptionId) -> LimitedInterest {
         self.own_limited.remove(&id).unwrap_or_default()
     }
 
@@ -124,15 +124,14 @@ impl Departures {
         self.has_foreign() && !self.limited.is_empty()
     }
 
-    /// Whether all the clients that `member` stands for on another shard may be limited.
+    /// Whether all the clients that `member` stands for on another shard may refuse the message.
     pub(super) fn is_limited(
         &self,
-        (shard, member): (ShardId, Member),
-        account: AccountId,
+        member: (ShardId, Member),
+        message: &Message<'_>,
         group: &Name,
     ) -> bool {
-        let count = self.limited.get(&(shard, account)).and_then(|all| all.get(group.as_bytes()));
-        count.is_some_and(|count| *count >= member.weight)
+        self.limited.may_all_refuse(member, message, group)
     }
 
     /// Whether a group has members on a nats-server that gets the message for plain subscribers.
@@ -166,21 +165,38 @@ impl Departures {
 }
 
 impl Router {
-    /// Sets the auto-unsubscribe limit of a client's subscription. If that makes it a limited
-    /// member, returns its interest, which the caller must announce to the other shards.
-    pub fn limit(&mut self, id: SubscriptionId, max: u64) -> Vec<SharedKey> {
+    /// Sets the auto-unsubscribe limit of a client's subscription. Returns whether it had none.
+    pub fn limit(&mut self, id: SubscriptionId, max: u64) -> bool {
         let subscription = &mut self.subscriptions[id.index()];
-        let was_limited = std::mem::replace(&mut subscription.max, max) > 0;
-        let (account, is_member) = (subscription.account, subscription.queue.is_some());
+        let is_first = std::mem::replace(&mut subscription.max, max) == 0;
+        let account = subscription.account;
         // The fast path does not check auto-unsubscribe limits. Invalidate the cached recipients,
         // so that messages for this subscription take the ordinary path.
         self.invalidate(account);
-        if was_limited || !is_member {
+        is_first
+    }
+
+    /// If a subscription is a limited member, records that and returns its interest, which the
+    /// caller must announce to the other shards.
+    pub fn note_limit(&mut self, links: &LinkTable, id: SubscriptionId) -> LimitedInterest {
+        let Some(&Subscription { owner: Owner::Client(slot), queue: Some(_), max, .. }) =
+            self.subscriptions.get(id.index())
+        else {
+            return Vec::new();
+        };
+        let guard = links.at(slot).and_then(|link| link.guard.as_ref());
+        let denying = guard.filter(|guard| guard.is_filtered()).map(|guard| guard.permissions());
+        if max == 0 && denying.is_none() {
             return Vec::new();
         }
-        let keys: Vec<_> = self.interest_with_shadows(id).map(|(key, _)| key).collect();
-        self.departures.own_limited.insert(id, keys.clone());
-        keys
+        let limit = |import| match denying {
+            Some(permissions) if max == 0 => Limit::Denied(Arc::clone(permissions), import),
+            _ => Limit::Count,
+        };
+        let interest: LimitedInterest =
+            self.interest_with_shadows(id).map(|(key, import)| (key, limit(import))).collect();
+        self.departures.own_limited.insert(id, interest.clone());
+        interest
     }
 
     /// Call this before a subscription is removed at the request of its client `conn`. If it must
@@ -275,6 +291,8 @@ impl Departed {
 
 #[cfg(test)]
 mod tests {
+    use ringmesh_base::ids::AccountId;
+
     use super::*;
     use crate::router::tests::UNLIMITED;
 

@@ -26,6 +26,7 @@ pub mod fence;
 mod forward;
 mod interest;
 mod internal;
+mod limited;
 mod load;
 mod local;
 mod local_subjects;
@@ -65,10 +66,11 @@ use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
 
 pub use adapter::{Adapter, Outlet};
 pub use cached_publish::{CachedPublish, Recipient};
-pub use departures::Departures;
+pub use departures::{Departures, LimitedInterest};
 pub use directory::{Directory, Peer};
 pub use interest::{AsKey, InterestKey, WeightedInterest};
 pub use internal::{InternalId, JetStreamSubscription};
+pub use limited::Limit;
 pub use load::{Addition, Congestion, RecipientLoad};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{

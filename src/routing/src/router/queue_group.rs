@@ -448,8 +448,7 @@ impl Publication<'_> {
             }
             Owner::Shard(shard) if !allowed.limited => {
                 let departures = &self.router.departures;
-                allowed.shards
-                    && !departures.is_limited((shard, member), message.account, &queue.name)
+                allowed.shards && !departures.is_limited((shard, member), message, &queue.name)
             }
             Owner::Shard(_) | Owner::ShardLeafs(..) | Owner::ShardGateway(..) => allowed.shards,
             Owner::ShardRoutes(_) | Owner::ShardRouteLeafs(..) => allowed.shard_routes,

@@ -116,7 +116,9 @@ impl Reloader<'_> {
             let sid = sid.clone();
             let subject = subject.as_bytes();
             let queue = queue.as_deref().map(Name::as_bytes);
-            if !self.authorizer().may_subscribe(slot, subject, queue) {
+            if self.authorizer().may_subscribe(slot, subject, queue) {
+                self.subscriptions().announce_limit(id);
+            } else {
                 self.subscriptions().end_subscription(slot, id);
                 self.responder().deny(slot, Violation::Removed { subject, queue, sid: &sid }, &sid);
             }

@@ -1,10 +1,11 @@
-//! UNSUB, and what the other shards must know so that a queue member that leaves loses them no
-//! message. [`Departures`](ringmesh_routing::router::Departures) has the rules.
+//! UNSUB, and what the other shards must know so that a queue member that leaves or refuses loses
+//! them no message. [`Departures`](ringmesh_routing::router::Departures) has the rules.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_ring::Token;
 use ringmesh_routing::mailbox::ShardMessage;
-use ringmesh_routing::sublist::SharedKey;
+use ringmesh_routing::router::LimitedInterest;
+use ringmesh_routing::sublist::Owner;
 
 use super::shard_barrier::DEPARTURE_BARRIER;
 use crate::drivers::Subscriptions;
@@ -15,10 +16,8 @@ impl Subscriptions<'_> {
         let router = &mut self.routing.router;
         let others = self.cx.mail.others();
         if max > router.subscriptions[id.index()].delivered {
-            let interest = router.limit(id, max);
-            if !interest.is_empty() {
-                self.post_limited(interest, 1);
-                self.conns.touch_shards(slot, others);
+            if router.limit(id, max) {
+                self.announce_limit(id);
             }
             return;
         }
@@ -32,16 +31,33 @@ impl Subscriptions<'_> {
         }
     }
 
+    /// Tells the other shards whether a subscription is a limited member. Call this when its
+    /// limit, its client's permissions or its shadows have changed.
+    pub(crate) fn announce_limit(&mut self, id: SubscriptionId) {
+        let router = &mut self.routing.router;
+        let earlier = router.departures.take_limited(id);
+        let interest = router.note_limit(&self.conns.links, id);
+        if !interest.is_empty()
+            && let Owner::Client(slot) = router.subscriptions[id.index()].owner
+        {
+            self.conns.touch_shards(slot, self.cx.mail.others());
+        }
+        // The earlier limit ends last, so that the member never seems to have none.
+        self.post_limited(interest, 1);
+        self.post_limited(earlier, -1);
+    }
+
     /// Tells the other shards if a subscription that has ended was a limited member.
     pub(crate) fn withdraw_limit(&mut self, id: SubscriptionId) {
         let interest = self.routing.router.departures.take_limited(id);
         self.post_limited(interest, -1);
     }
 
-    fn post_limited(&mut self, interest: Vec<SharedKey>, change: i32) {
-        for key in interest {
+    fn post_limited(&mut self, interest: LimitedInterest, change: i32) {
+        for (key, limit) in interest {
             self.flow.backpressure.note_interest();
-            let message = || ShardMessage::LimitedMember { key: key.clone(), change };
+            let message =
+                || ShardMessage::LimitedMember { key: key.clone(), limit: limit.clone(), change };
             self.cx.mail.post_all(self.cx.mail.others(), message);
         }
     }

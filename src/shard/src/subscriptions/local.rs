@@ -36,6 +36,7 @@ impl Subscriptions<'_> {
         self.telemetry.accounts.of(key.account).subscriptions += 1;
         self.announce_client(slot, key, 1);
         self.subscribe_shadows(id);
+        self.announce_limit(id);
     }
 
     /// Removes a client's subscription.

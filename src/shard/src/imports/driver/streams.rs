@@ -77,6 +77,7 @@ impl Subscriptions<'_> {
         {
             let earlier = self.routing.router.take_shadows(of);
             self.subscribe_shadows(of);
+            self.announce_limit(of);
             self.end_shadows(earlier);
         }
     }
