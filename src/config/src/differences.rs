@@ -128,6 +128,7 @@ fn find(map: &Map, path: Path) -> Vec<(&str, &Node)> {
     let (names, rest) = path.split_once('.').unwrap_or((path, ""));
     let mut found = Vec::new();
     for (key, node) in map {
+        let node: &Node = node;
         if !names.split('|').any(|name| name == "*" || key.eq_ignore_ascii_case(name)) {
             continue;
         }

@@ -29,6 +29,7 @@ use super::syntax::tree::{ConfigError, Map, Node, Position, Value, ValueKind, in
 use super::syslog::SyslogReceiver;
 use super::tls;
 use super::unsupported::{self, KeyStatus, Unsupported};
+use super::walk;
 
 /// Accumulates the settings, errors and warnings of a file.
 #[derive(Debug, Default)]
@@ -57,15 +58,14 @@ pub(super) struct ConfigReader {
 /// Applies all keys of a file on top of `settings`.
 pub(super) fn read(mut root: Map, settings: Settings) -> ConfigReader {
     let mut reader = ConfigReader { settings, ..ConfigReader::default() };
+    repeats::merge_spellings(repeats::TOP, &mut root);
+    let unsupported = walk::check_all(&mut reader, &root);
     // The parser of such a value would call it malformed, or accept it with another meaning.
-    reader.errors = unsupported::values(&root);
-    if !reader.errors.is_empty() {
+    if !unsupported.is_empty() {
+        reader.errors.extend(unsupported);
         return reader;
     }
-    repeats::merge_spellings(repeats::TOP, &mut root);
-    reader.report_replacements(&root);
     reader.note_lost_logins(&root);
-    reader.note_suspicious(repeats::TOP, &root);
     for (key, node) in in_file_order(&root) {
         reader.top_level(key, node);
     }

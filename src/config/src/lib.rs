@@ -79,6 +79,7 @@ mod tests;
 mod tls;
 mod unix_socket;
 mod unsupported;
+mod walk;
 mod websocket;
 
 use std::ffi::OsString;

@@ -9,13 +9,14 @@
 //! - Two spellings of one block, such as `leafnodes` and `leaf`, both apply. This module merges
 //!   them, so that the reader of each block sees it once.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmesh_base::duration::quote;
 
 use crate::authorization::lost::names_login;
 use crate::keys::ConfigReader;
-use crate::syntax::tree::{Map, Node, Value, in_file_order};
+use crate::syntax::tree::{Map, Node, Value};
 
 /// The `parent` of the keys at the top level.
 pub(crate) const TOP: &str = "";
@@ -24,12 +25,13 @@ pub(crate) const TOP: &str = "";
 ///
 /// The keys of blocks such as `accounts` are the user's own names. They all get the name
 /// [`USER_DEFINED`], so that an account called `tls` is not taken for that option.
-pub(crate) fn name_of(parent: &str, key: &str) -> String {
+pub(crate) fn name_of<'a>(parent: &str, key: &'a str) -> Cow<'a, str> {
     if HAS_USER_DEFINED_KEYS.contains(&parent) {
-        return USER_DEFINED.to_owned();
+        return USER_DEFINED.into();
     }
-    let lower = key.to_lowercase();
-    let name = match (parent, lower.as_str()) {
+    let is_lower = key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    let lower = if is_lower { Cow::Borrowed(key) } else { key.to_lowercase().into() };
+    let name = match (parent, &*lower) {
         (TOP, "leaf") => "leafnodes",
         (TOP, "ws") => "websocket",
         (TOP, "operators" | "root" | "roots" | "root_operator" | "root_operators") => "operator",
@@ -48,37 +50,44 @@ pub(crate) fn name_of(parent: &str, key: &str) -> String {
         (_, "deny_export") => "deny_exports",
         _ => return lower,
     };
-    name.to_owned()
+    name.into()
 }
 
 /// What tells `key` from the other keys of its block: its name, or the key itself if the user has
 /// chosen it.
 pub(crate) fn identity(parent: &str, key: &str) -> String {
     let name = name_of(parent, key);
-    if name == USER_DEFINED { key.to_owned() } else { name }
+    if name == USER_DEFINED { key.to_owned() } else { name.into_owned() }
 }
 
 /// Merges the spellings of each block in `map`, at every level.
 pub(crate) fn merge_spellings(parent: &str, map: &mut Map) {
-    let mut spellings: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    // A variable may be named like an option, as in `USERS = [...], users: $USERS`.
-    for (key, _) in in_file_order(map).into_iter().filter(|(_, node)| !node.used) {
-        spellings.entry(name_of(parent, key)).or_default().push(key.clone());
-    }
-    spellings.remove(USER_DEFINED);
-    for (name, keys) in spellings {
-        for pair in keys.windows(2) {
-            if are_combined(&name, &map[&pair[0]], &map[&pair[1]])
-                && let Some(earlier) = map.remove(&pair[0])
-                && let Some(later) = map.get_mut(&pair[1])
-            {
-                combine(&name, earlier, later);
-            }
+    for [name, earlier, later] in successive_spellings(parent, map) {
+        if are_combined(&name, &map[&earlier], &map[&later])
+            && let Some(earlier) = map.remove(&earlier)
+            && let Some(later) = map.get_mut(&later)
+        {
+            combine(&name, *earlier, later);
         }
     }
     for (key, node) in map {
         merge_within(&name_of(parent, key), node);
     }
+}
+
+/// Each name that has several spellings, with a key and the next key in the file that has the name.
+fn successive_spellings(parent: &str, map: &Map) -> Vec<[String; 3]> {
+    // A variable may be named like an option, as in `USERS = [...], users: $USERS`.
+    let options = map.iter().filter(|(_, node)| !node.used);
+    let mut keys: Vec<_> = options
+        .map(|(key, node)| (name_of(parent, key), node.order, key))
+        .filter(|(name, ..)| name != USER_DEFINED)
+        .collect();
+    keys.sort();
+    let pairs = keys.iter().zip(keys.iter().skip(1)).filter(|(one, next)| one.0 == next.0);
+    pairs
+        .map(|((name, _, one), (.., next))| [name.to_string(), (*one).clone(), (*next).clone()])
+        .collect()
 }
 
 fn merge_within(name: &str, node: &mut Node) {
@@ -116,7 +125,7 @@ fn combine(name: &str, mut earlier: Node, later: &mut Node) {
         (Value::Map(from), Value::Map(into)) => {
             for (key, node) in std::mem::take(from) {
                 match into.get_mut(&key) {
-                    Some(other) => combine(&name_of(name, &key), node, other),
+                    Some(other) => combine(&name_of(name, &key), *node, other),
                     None => _ = into.insert(key, node),
                 }
             }
@@ -130,16 +139,10 @@ fn combine(name: &str, mut earlier: Node, later: &mut Node) {
 }
 
 impl ConfigReader {
-    /// Reports the replacements in the file that drop something.
-    pub(crate) fn report_replacements(&mut self, root: &Map) {
-        let mut reported = BTreeSet::new();
-        for (key, node) in in_file_order(root) {
-            self.replacements(key, &name_of(TOP, key), node, &mut reported);
-        }
-    }
-
+    /// Reports what a value of `key` drops of the values that it replaces.
+    ///
     /// A variable's value is in the tree once for each use, so `reported` has the texts so far.
-    fn replacements(
+    pub(crate) fn report_replacements(
         &mut self,
         key: &str,
         name: &str,
@@ -162,12 +165,6 @@ impl ConfigReader {
             if reported.insert(report.to_string()) {
                 list.push(report);
             }
-        }
-        if let Value::Array(items) = &node.value {
-            items.iter().for_each(|item| self.replacements(key, name, item, reported));
-        }
-        for (key, child) in node.entries() {
-            self.replacements(key, &name_of(name, key), child, reported);
         }
     }
 }

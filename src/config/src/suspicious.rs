@@ -6,24 +6,13 @@
 use ringmesh_base::duration::quote;
 
 use crate::keys::ConfigReader;
-use crate::repeats::name_of;
 use crate::syntax::TYPOGRAPHIC_QUOTES;
-use crate::syntax::tree::{Map, Node, Value, in_file_order};
+use crate::syntax::tree::{Node, Value};
 
 impl ConfigReader {
-    /// Adds the warnings for the block `map`, which has the name `parent`.
-    pub(crate) fn note_suspicious(&mut self, parent: &str, map: &Map) {
-        for (key, node) in in_file_order(map) {
-            self.suspicious_value(key, &name_of(parent, key), node);
-        }
-    }
-
-    fn suspicious_value(&mut self, key: &str, name: &str, node: &Node) {
+    /// Adds the warning, if any, for a value of `key`, which has the name `name`.
+    pub(crate) fn note_suspicious(&mut self, key: &str, name: &str, node: &Node) {
         let doubt = match &node.value {
-            Value::Map(map) => return self.note_suspicious(name, map),
-            Value::Array(items) => {
-                return items.iter().for_each(|item| self.suspicious_value(key, name, item));
-            }
             // The value may be a password, so the warning does not quote it.
             Value::Text(text)
                 if text.starts_with(TYPOGRAPHIC_QUOTES) && text.ends_with(TYPOGRAPHIC_QUOTES) =>
@@ -50,7 +39,9 @@ impl ConfigReader {
             | Value::Integer(_)
             | Value::Float(_)
             | Value::Bool(_)
-            | Value::Date(_) => None,
+            | Value::Date(_)
+            | Value::Array(_)
+            | Value::Map(_) => None,
         };
         self.suspicious.extend(doubt.map(|doubt| node.warning(&format!("{} {doubt}", quote(key)))));
     }

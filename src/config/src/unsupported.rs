@@ -8,7 +8,7 @@
 use ringmesh_auth::jwt;
 use ringmesh_base::duration::quote;
 
-use super::syntax::tree::{ConfigError, Map, Node, Value, in_file_order};
+use super::syntax::tree::{ConfigError, Node, Value};
 
 /// The classification of an unhandled key.
 pub(super) enum KeyStatus {
@@ -62,29 +62,8 @@ fn ignored_keys() -> impl Iterator<Item = IgnoredKey> {
     })
 }
 
-/// The errors for post-quantum keys and account hashes, wherever in `map` they are.
-pub(super) fn values(map: &Map) -> Vec<ConfigError> {
-    let mut errors = Vec::new();
-    for (key, node) in in_file_order(map) {
-        // The source of a mapping and the account of a preloaded JWT are keys.
-        errors.extend(check_text(key).err().map(|text| node.error(text)));
-        errors.extend(values_of(node));
-    }
-    errors
-}
-
-fn values_of(node: &Node) -> Vec<ConfigError> {
-    match &node.value {
-        Value::Text(text) => {
-            check_text(text).err().into_iter().map(|why| node.error(why)).collect()
-        }
-        Value::Array(items) => items.iter().flat_map(values_of).collect(),
-        Value::Map(map) => values(map),
-        Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Date(_) => Vec::new(),
-    }
-}
-
-fn check_text(text: &str) -> Result<(), String> {
+/// Rejects post-quantum keys and account hashes.
+pub(super) fn check_text(text: &str) -> Result<(), String> {
     if jwt::is_post_quantum(text) { Err(jwt::POST_QUANTUM.into()) } else { check_subject(text) }
 }
 

@@ -317,7 +317,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         let map = parse_included(&full, self.budget, depth)
             .map_err(|e| format!("error parsing include file '{path}', {e}"))?;
         if let Some(Context::Map(into)) = self.contexts.last_mut() {
-            map.into_iter().for_each(|(key, node)| insert(into, key, node));
+            map.into_iter().for_each(|(key, node)| insert(into, key, *node));
         }
         Ok(())
     }
@@ -391,7 +391,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         let error = match parse(text) {
             Ok(mut map) if map.len() <= 1 => {
                 let node = map.remove(ENVIRONMENT_KEY);
-                return Ok(node.map(|node| Found { node, is_sequence: false }));
+                return Ok(node.map(|node| Found { node: *node, is_sequence: false }));
             }
             Ok(_) => "it has more than one value: put it in quotes, or separate the entries of a \
                       list by commas"
@@ -402,7 +402,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
             && let Ok(mut map) = parse(&format!("[{text}\n]"))
             && let Some(node) = map.remove(ENVIRONMENT_KEY).filter(|_| map.is_empty())
         {
-            return Ok(Some(Found { node, is_sequence: true }));
+            return Ok(Some(Found { node: *node, is_sequence: true }));
         }
         Err(error)
     }

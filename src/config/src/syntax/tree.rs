@@ -48,7 +48,10 @@ pub(crate) struct Node {
 }
 
 /// A map sorted by key.
-pub(crate) type Map = BTreeMap<String, Node>;
+///
+/// Most blocks have two or three keys, and a B-tree allocates room for eleven. Without the box, a
+/// file with thousands of users would be mostly empty slots, and no walk would fit in the cache.
+pub(crate) type Map = BTreeMap<String, Box<Node>>;
 
 /// A value that a configuration can hold.
 #[derive(Clone, Debug)]
@@ -202,7 +205,7 @@ impl Node {
         self.replaced.iter().for_each(&mut add);
         match &self.value {
             Value::Array(items) => items.iter().for_each(&mut add),
-            Value::Map(map) => map.values().for_each(&mut add),
+            Value::Map(map) => map.values().for_each(|child| add(child)),
             Value::Text(_)
             | Value::Integer(_)
             | Value::Float(_)
@@ -224,15 +227,15 @@ pub(crate) struct Extent {
 pub(crate) fn insert(map: &mut Map, key: String, mut node: Node) {
     if let Some(mut earlier) = map.remove(&key) {
         let mut replaced = std::mem::take(&mut earlier.replaced);
-        replaced.push(earlier);
+        replaced.push(*earlier);
         replaced.append(&mut node.replaced);
         node.replaced = replaced;
     }
-    map.insert(key, node);
+    map.insert(key, Box::new(node));
 }
 
 pub(crate) fn in_file_order(map: &Map) -> Vec<(&String, &Node)> {
-    let mut entries: Vec<_> = map.iter().collect();
+    let mut entries: Vec<_> = map.iter().map(|(key, node)| (key, &**node)).collect();
     entries.sort_by_key(|(_, node)| node.order);
     entries
 }
