@@ -27,6 +27,7 @@
 //! - `unsupported` lists the keys of nats-server that are rejected or ignored, each with a remedy.
 //! - `differences` finds the settings that behave differently than in nats-server, for `-t`.
 //! - `suspicious` warns of values that are valid but hardly meant, such as a bare `1m`.
+//! - `walk` applies the checks of `repeats`, `suspicious` and `unsupported` to every value.
 //! - `feature` tells which optional parts the build has ([`Feature`]).
 //! - `signal` parses `--signal`, and `redact` hides the password of a URL that a message quotes.
 //!

@@ -1,7 +1,7 @@
 //! The checks that apply to every key and value, in whichever block.
 //!
-//! They share one walk, because the tree of a file with thousands of users does not fit in the CPU's
-//! cache, and so each walk costs more than its checks.
+//! They share one walk. With thousands of users the tree is larger than the CPU's cache, and a walk
+//! costs more than its checks.
 
 use std::collections::BTreeSet;
 

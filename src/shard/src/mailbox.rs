@@ -364,7 +364,7 @@ impl Engine {
             }
             ShardMessage::LimitedMember { key, limit, change } => {
                 self.flow.budget.spend_change();
-                self.routing.router.departures.count_limited(from, key.key(), limit, change);
+                self.routing.router.departures.count_limited(from, key.key(), &limit, change);
             }
             ShardMessage::HasNatsServer(has_any) => {
                 self.routing.router.departures.set_foreign_shard(from, has_any);

@@ -50,7 +50,7 @@ pub(crate) struct Node {
 /// A map sorted by key.
 ///
 /// Most blocks have two or three keys, and a B-tree allocates room for eleven. Without the box, a
-/// file with thousands of users would be mostly empty slots, and no walk would fit in the cache.
+/// file with thousands of users would take tens of megabytes for empty slots.
 pub(crate) type Map = BTreeMap<String, Box<Node>>;
 
 /// A value that a configuration can hold.

@@ -93,7 +93,7 @@ impl Departures {
         &mut self,
         from: ShardId,
         key: InterestKey<'_>,
-        limit: Limit,
+        limit: &Limit,
         change: i32,
     ) {
         self.limited.count(from, key, limit, change);

@@ -47,7 +47,7 @@ struct Allowed {
     routes: bool,
     /// Servers behind routes of other shards.
     shard_routes: bool,
-    /// Shards whose members may all have an [auto-unsubscribe limit](super::departures).
+    /// Shards whose members may all [refuse](super::limited) the message.
     limited: bool,
     /// The tier that is being tried.
     rank: Rank,

@@ -53,7 +53,8 @@ impl Subscriptions<'_> {
         self.post_limited(interest, -1);
     }
 
-    fn post_limited(&mut self, interest: LimitedInterest, change: i32) {
+    /// Tells the other shards that limited members have come (`change` is 1) or gone (-1).
+    pub(crate) fn post_limited(&mut self, interest: LimitedInterest, change: i32) {
         for (key, limit) in interest {
             self.flow.backpressure.note_interest();
             let message =

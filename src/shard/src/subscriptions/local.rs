@@ -34,9 +34,9 @@ impl Subscriptions<'_> {
             client.sids.insert(&self.routing.router.subscriptions, id, self.cx.seed);
         }
         self.telemetry.accounts.of(key.account).subscriptions += 1;
-        self.announce_client(slot, key, 1);
+        // This also announces a queue member's limit, which must precede its interest.
         self.subscribe_shadows(id);
-        self.announce_limit(id);
+        self.announce_client(slot, key, 1);
     }
 
     /// Removes a client's subscription.

@@ -88,7 +88,7 @@ impl Shard {
     }
 }
 
-fn message(origin: Origin<'_>) -> Message<'_> {
+pub(super) fn message(origin: Origin<'_>) -> Message<'_> {
     Message {
         account: AccountId::GLOBAL,
         subject: valid::subject(SUBJECT),

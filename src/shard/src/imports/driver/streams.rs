@@ -6,34 +6,42 @@
 //! announced to other shards and servers like any subscription in A, so they forward the matching
 //! messages here.
 
-use std::sync::Arc;
-
 use ringmesh_auth::account::crossing::{self, Admission};
 use ringmesh_auth::permissions::Rule;
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::subject;
 use ringmesh_conn::EngineOptions;
-use ringmesh_routing::router::{Delivered, ImportingStream, InterestKey, Message};
+use ringmesh_routing::router::{
+    Delivered, ImportingStream, InterestKey, Message, WeightedInterest,
+};
 use ringmesh_routing::sublist::{Importer, Owner};
 
 use crate::drivers::{Pipeline, Subscriptions};
 use crate::imports::stream_import::{affected_by_reload, importer};
 
 impl Subscriptions<'_> {
-    /// Adds a shadow subscription for each stream import that a subscription overlaps.
+    /// Adds a shadow subscription for each stream import that a subscription overlaps. Before the
+    /// shadows, it announces whether the subscription is a limited queue member, or another shard
+    /// could pick it for a message that it refuses.
     pub(crate) fn subscribe_shadows(&mut self, of: SubscriptionId) {
-        let Some(own) = self.routing.router.subscriptions.get(of.index()) else { return };
-        if self.cx.options.accounts.get(own.account).streams.is_empty() {
-            return;
+        let added = self.add_shadows(of);
+        self.announce_limit(of);
+        let Some((importer, shadows)) = added else { return };
+        for interest in shadows {
+            self.announce_shadow(importer, interest.key(), interest.weight.cast_signed());
         }
-        let Some(importer) = importer(&self.conns.sessions, own.owner) else { return };
-        let account = own.account;
-        let accounts = Arc::clone(&self.cx.options.accounts);
-        for import in &accounts.get(account).streams {
-            if let Some(interest) = self.routing.router.subscribe_shadow(of, importer, import) {
-                self.announce_shadow(importer, interest.key(), interest.weight.cast_signed());
-            }
+    }
+
+    fn add_shadows(&mut self, of: SubscriptionId) -> Option<(Importer, Vec<WeightedInterest>)> {
+        let router = &mut self.routing.router;
+        let own = router.subscriptions.get(of.index())?;
+        let imports = &self.cx.options.accounts.get(own.account).streams;
+        if imports.is_empty() {
+            return None;
         }
+        let importer = importer(&self.conns.sessions, own.owner)?;
+        let add = |import| router.subscribe_shadow(of, importer, import);
+        Some((importer, imports.iter().filter_map(add).collect()))
     }
 
     /// Removes the shadows of a subscription.
@@ -76,9 +84,10 @@ impl Subscriptions<'_> {
             affected_by_reload(&self.routing.router, &before.accounts, &self.cx.options.accounts)
         {
             let earlier = self.routing.router.take_shadows(of);
+            let limited = self.routing.router.departures.take_limited(of);
             self.subscribe_shadows(of);
-            self.announce_limit(of);
             self.end_shadows(earlier);
+            self.post_limited(limited, -1);
         }
     }
 
