@@ -251,5 +251,52 @@ fn member_with_a_deny_rule_beside_a_nats_server_loses_no_job_and_keeps_its_share
         }
         assert_eq!(shares("work.two", &mut members), [0; 4], "{user}");
         assert!(!shares("work.one", &mut members).contains(&0), "{user}");
+
+        // A member with another filter and no deny list makes its shard eligible again.
+        let mut others: Vec<Client> =
+            (0..4).map(|_| cluster.client_with(0, &credentials("all", "p"))).collect();
+        for other in &mut others {
+            other.queue_subscribe("work.two", "group");
+            other.flush();
+        }
+        assert!(!shares("work.two", &mut others).contains(&0), "{user}");
     }
+}
+
+/// The publisher's server knows no permissions of other servers' members. So the job must search
+/// the shards of the server that gets it, and then go back, but not back and forth for ever.
+#[test]
+fn job_from_a_route_finds_the_member_that_may_have_it() {
+    const JOBS: usize = 500;
+    let layout = Layout(vec![Kind::Ringmesh { shards: 4 }; 2]);
+    let users = "authorization { users: [
+        {user: all, password: p}, {user: some, password: p, permissions: {subscribe: {deny: work.one}}}
+    ] }";
+    let cluster = Plan::new(&layout).top(users).start();
+    let login = |node, user| cluster.client_with(node, &credentials(user, "p"));
+    let join = |node, user| {
+        let mut member = login(node, user);
+        member.queue_subscribe("work.*", "group");
+        member.flush();
+        member
+    };
+    let mut denied: Vec<Client> = (0..8).map(|at| join(at % 2, "some")).collect();
+    let mut publisher = login(1, "all");
+    for node in [0, 1] {
+        let mut member = join(node, "all");
+        denied.iter_mut().for_each(|other| await_interest(&mut publisher, other));
+        await_interest(&mut publisher, &mut member);
+        (0..JOBS).for_each(|_| publisher.publish("work.one", ""));
+        assert_eq!(member.messages(JOBS).len(), JOBS);
+        member.unsubscribe(1);
+        member.flush();
+    }
+
+    let received = || cluster.varz(0)["in_msgs"].as_u64().unwrap();
+    let before = received();
+    (0..JOBS).for_each(|_| publisher.publish("work.one", ""));
+    for _ in 0..20 {
+        await_interest(&mut publisher, &mut denied[0]);
+    }
+    assert!(received() - before < 4 * JOBS as u64, "a job that nobody may have keeps circling");
 }

@@ -124,19 +124,32 @@ impl Departures {
         self.has_foreign() && !self.limited.is_empty()
     }
 
-    /// Whether all the clients that `member` stands for on another shard may refuse the message.
-    pub(super) fn is_limited(
+    /// The other shards not to pick, because all their members may refuse the message and it could
+    /// then not be redirected.
+    #[cold]
+    pub(super) fn shards_to_avoid(
         &self,
-        member: (ShardId, Member),
+        (matches, groups): (&Matches, &Groups),
+        queue: &QueueMatch,
         message: &Message<'_>,
-        group: &Name,
-    ) -> bool {
-        self.limited.may_all_refuse(member, message, group)
+        owner: impl Fn(Member) -> Option<Owner>,
+    ) -> ShardSet {
+        if !self.bars_redirect((matches, groups), queue, &owner) {
+            return ShardSet::NONE;
+        }
+        let avoided = |member: Member| {
+            let Owner::Shard(shard) = owner(member)? else { return None };
+            let refusing = self.limited.refusing(shard, message, &queue.name);
+            // A shard has one entry for each filter, and picks among the members of all of them.
+            let entries = groups.others(queue).filter(|other| other.id == member.id);
+            (refusing > 0 && refusing >= entries.map(|entry| entry.weight).sum()).then_some(shard)
+        };
+        groups.others(queue).filter_map(avoided).collect()
     }
 
     /// Whether a group has members on a nats-server that gets the message for plain subscribers.
     #[cold]
-    pub(super) fn bars_redirect(
+    fn bars_redirect(
         &self,
         (matches, groups): (&Matches, &Groups),
         queue: &QueueMatch,

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use ringmesh_auth::account::imports::StreamImport;
 use ringmesh_auth::permissions::{Permissions, namespace};
 use ringmesh_base::ids::{AccountId, ShardId};
-use ringmesh_base::subject::Name;
+use ringmesh_base::subject::{self, Name};
 
 use super::{InterestKey, Message};
-use crate::sublist::Member;
 
 /// Why a member may refuse a message.
 #[derive(Clone)]
@@ -72,14 +71,10 @@ impl Eq for Limit {}
 
 /// The limited members of other shards, by the name of their group.
 #[derive(Default)]
-pub(super) struct LimitedMembers(BTreeMap<(ShardId, AccountId), BTreeMap<Box<[u8]>, Group>>);
+pub(super) struct LimitedMembers(BTreeMap<(ShardId, AccountId), ByGroup>);
 
-/// The limited members that one shard has in the groups of one name.
-#[derive(Default)]
-struct Group {
-    members: u32,
-    by_limit: BTreeMap<Limit, u32>,
-}
+type ByGroup = BTreeMap<Box<[u8]>, BTreeMap<Limit, ByFilter>>;
+type ByFilter = BTreeMap<Box<[u8]>, u32>;
 
 impl LimitedMembers {
     /// Records that a shard has gained (`change` is 1) or lost (-1) a member.
@@ -91,15 +86,20 @@ impl LimitedMembers {
         change: i32,
     ) {
         let Some(name) = key.queue.map(Name::as_bytes) else { return };
+        // Such a member may refuse any message, so each message would be matched with its filter.
+        let filter = if *limit == Limit::Count { b">" } else { key.subject.as_bytes() };
         let groups = self.0.entry((shard, key.account)).or_default();
-        let group = groups.entry(name.into()).or_default();
-        group.members = group.members.saturating_add_signed(change);
-        let members = group.by_limit.entry(limit.clone()).or_default();
+        let limits = groups.entry(name.into()).or_default();
+        let filters = limits.entry(limit.clone()).or_default();
+        let members = filters.entry(filter.into()).or_default();
         *members = members.saturating_add_signed(change);
         if *members == 0 {
-            group.by_limit.remove(limit);
+            filters.remove(filter);
         }
-        if group.members == 0 {
+        if filters.is_empty() {
+            limits.remove(limit);
+        }
+        if limits.is_empty() {
             groups.remove(name);
         }
         if groups.is_empty() {
@@ -112,27 +112,22 @@ impl LimitedMembers {
         self.0.is_empty()
     }
 
-    /// Whether all the clients that `member` stands for on another shard may refuse the message.
-    pub(super) fn may_all_refuse(
-        &self,
-        (shard, member): (ShardId, Member),
-        message: &Message<'_>,
-        name: &Name,
-    ) -> bool {
-        let group = self.0.get(&(shard, message.account)).and_then(|all| all.get(name.as_bytes()));
-        let Some(group) = group else { return false };
-        // If more than `spare` of the limited members accept, too few are left to be all of them.
-        let Some(spare) = group.members.checked_sub(member.weight) else { return false };
-        let mut accepting =
-            group.by_limit.iter().filter(|(limit, _)| !limit.may_refuse(message, name));
-        accepting.try_fold(spare, |spare, (_, members)| spare.checked_sub(*members)).is_some()
+    /// How many of a shard's members of `group` may refuse the message, at most.
+    pub(super) fn refusing(&self, shard: ShardId, message: &Message<'_>, group: &Name) -> u32 {
+        let groups = self.0.get(&(shard, message.account));
+        let limits = groups.and_then(|groups| groups.get(group.as_bytes())).into_iter().flatten();
+        limits
+            .filter(|(limit, _)| limit.may_refuse(message, group))
+            .flat_map(|(_, filters)| filters)
+            .filter(|(filter, _)| subject::matches(filter, message.subject))
+            .map(|(_, members)| members)
+            .sum()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use ringmesh_auth::permissions::{Lists, Rules};
-    use ringmesh_base::ids::SubscriptionId;
     use ringmesh_base::subject::Subject;
 
     use super::*;
@@ -149,27 +144,24 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_is_avoided_only_if_none_of_its_members_is_sure_to_accept() {
-        let key = InterestKey::new(AccountId::GLOBAL, b">", Some(b"q")).unwrap();
-        let mut limited = LimitedMembers::default();
-        for denied in ["job.one", "job.one", "job.two"] {
-            limited.count(ShardId(1), key, &denying(denied), 1);
-        }
-        let is_avoided = |limited: &LimitedMembers, weight, message: Message<'_>| {
-            let member = Member { id: SubscriptionId::at(0), weight };
-            limited.may_all_refuse((ShardId(1), member), &message, key.queue.unwrap())
+    fn a_member_counts_only_for_what_it_subscribes_to_and_may_refuse() {
+        let members = [("job.*", "job.one"), ("job.*", "job.one"), ("mail.*", "*.one"), (">", "x")];
+        let count = |limited: &mut LimitedMembers, change| {
+            for (filter, denied) in members {
+                let key = InterestKey::new(AccountId::GLOBAL, filter.as_bytes(), Some(b"q"));
+                limited.count(ShardId(1), key.unwrap(), &denying(denied), change);
+            }
         };
-        assert!(!is_avoided(&limited, 3, message("job.one")));
+        let mut limited = LimitedMembers::default();
+        count(&mut limited, 1);
+        let refusing = |message| limited.refusing(ShardId(1), &message, Name::new(b"q").unwrap());
+        assert_eq!(refusing(message("job.one")), 2);
+        assert_eq!(refusing(message("job.two")), 0);
+        assert_eq!(refusing(message("$MQTT.msgs.x")), 1);
+        let reply = Subject::new(b"$JS.ACK.S.C.1.1.1.1.0@x").ok();
+        assert_eq!(refusing(Message { reply, ..message("inbox") }), 1);
 
-        limited.count(ShardId(1), key, &denying("job.two"), -1);
-        assert!(is_avoided(&limited, 2, message("job.one")));
-        assert!(!is_avoided(&limited, 2, message("job.two")));
-        assert!(!is_avoided(&limited, 3, message("job.one")), "the third has no limit");
-        assert!(is_avoided(&limited, 2, message("$MQTT.msgs.job.one")));
-        let reply = Subject::new(b"$JS.ACK.S.C.1.1.1.1.0@job.one").ok();
-        assert!(is_avoided(&limited, 2, Message { reply, ..message("inbox") }));
-
-        limited.count(ShardId(1), key, &denying("job.one"), -2);
+        count(&mut limited, -1);
         assert!(limited.is_empty());
     }
 }

@@ -271,9 +271,9 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Whether the message came over a route or a gateway and has already been redirected.
+    /// Whether the message came over a route or a gateway, and another server has redirected it.
     const fn was_redirected_remotely(&self) -> bool {
-        self.is_redirected() && self.provenance().is_multiplexed()
+        !self.may_detour() && self.provenance().is_multiplexed()
     }
 
     /// Whether the message may go to other servers of the cluster. If it came from a route or a

@@ -16,7 +16,7 @@
 //!
 //! The last tier is the members behind [suspected](LinkHealth::Suspected) links.
 
-use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;
 use ringmesh_base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
@@ -48,7 +48,7 @@ struct Allowed {
     /// Servers behind routes of other shards.
     shard_routes: bool,
     /// Shards whose members may all [refuse](super::limited) the message.
-    limited: bool,
+    avoided: ShardSet,
     /// The tier that is being tried.
     rank: Rank,
 }
@@ -158,7 +158,7 @@ impl Allowed {
                 (is_named(groups, name), false, leaves && is_named(route_groups, name), false)
             }
         };
-        Self { here, shards, routes, shard_routes, limited: true, rank: Rank::Clients }
+        Self { here, shards, routes, shard_routes, avoided: ShardSet::NONE, rank: Rank::Clients }
     }
 
     /// Whether no member is eligible, because the message names other groups.
@@ -181,11 +181,15 @@ impl Publication<'_> {
             return;
         }
         let departures = &self.router.departures;
-        let avoids_limited = departures.has_limited()
-            && departures.bars_redirect((matches, groups), queue, |member| self.owner(member));
-        let unlimited = Allowed { limited: false, ..allowed };
-        let taken = avoids_limited
-            .then(|| self.draw_in_tiers(groups, queue, message, unlimited, random))
+        let avoided = if departures.has_limited() {
+            departures.shards_to_avoid((matches, groups), queue, message, |it| self.owner(it))
+        } else {
+            ShardSet::NONE
+        };
+        let taken = (!avoided.is_empty())
+            .then(|| {
+                self.draw_in_tiers(groups, queue, message, Allowed { avoided, ..allowed }, random)
+            })
             .flatten();
         let taken = taken.or_else(|| self.draw_in_tiers(groups, queue, message, allowed, random));
         let taken = taken.or_else(|| self.draw_last(groups, queue, message, allowed, random));
@@ -446,11 +450,8 @@ impl Publication<'_> {
                 let group = Some(&*queue.name);
                 allowed.here && self.rename_for_leaf(shadow, message, group).is_some()
             }
-            Owner::Shard(shard) if !allowed.limited => {
-                let departures = &self.router.departures;
-                allowed.shards && !departures.is_limited((shard, member), message, &queue.name)
-            }
-            Owner::Shard(_) | Owner::ShardLeafs(..) | Owner::ShardGateway(..) => allowed.shards,
+            Owner::Shard(shard) => allowed.shards && !allowed.avoided.contains(shard),
+            Owner::ShardLeafs(..) | Owner::ShardGateway(..) => allowed.shards,
             Owner::ShardRoutes(_) | Owner::ShardRouteLeafs(..) => allowed.shard_routes,
             Owner::Import(Importer::Stream(_)) => allowed.here,
             Owner::Client(_) | Owner::Import(Importer::Client(_)) => false,

@@ -26,6 +26,9 @@ struct Drawbacks {
     /// The state of the link to the target. Behind a link that has failed or is silent, the message
     /// may be late or lost.
     health: LinkHealth,
+    /// This shard's members have refused the message, and the target is no other shard's members.
+    /// If another server's members refuse it too, it is dropped, so those of this server go first.
+    skips_shards: bool,
     /// The target is in another cluster.
     is_gateway: bool,
     /// The message is from a leaf node, and the target stands for the leaf nodes of another server.
@@ -59,12 +62,10 @@ impl Router {
         let scope = self.redirect_scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
-        // Another server has redirected the message here, and this shard has members, but none took
-        // it, for example because their permissions deny it. Drop the message: the members'
-        // interest stays, so two such servers would pass the message back and forth for ever.
-        if message.origin.was_redirected_remotely() && groups.has_clients(queue) {
-            return None;
-        }
+        // If this shard has members, none took the message, for example because of a deny rule. If
+        // another server has redirected it here, only other shards' members may still get it: the
+        // interest stays, so two such servers would pass it back and forth for ever.
+        let has_clients = groups.has_clients(queue);
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
         // The same holds for members on this server's leaf nodes, which isolation or permissions
         // can bar. A leaf node of another shard may still take the message, but no other server.
@@ -79,13 +80,15 @@ impl Router {
             _ => false,
         };
         let stays_here = message.origin.was_redirected_remotely()
-            && !message.origin.may_detour()
             && groups.others(queue).filter_map(owner).any(is_own_leaf);
         let served: Vec<_> =
             served_links(links, matches.plain.iter().copied().filter_map(owner)).collect();
         let assess = |member| {
             let owner = owner(member).filter(|owner| !(stays_here && owner.is_routed()))?;
-            if owner.link().is_some_and(|slot| served.contains(&slot)) {
+            let skips_shards = has_clients && !matches!(owner, Owner::Shard(_));
+            if owner.link().is_some_and(|slot| served.contains(&slot))
+                || (skips_shards && message.origin.was_redirected_remotely())
+            {
                 return None;
             }
             let target = scope.target(links, owner, message, Some(group))?;
@@ -93,6 +96,7 @@ impl Router {
                 health: owner
                     .link()
                     .map_or(LinkHealth::Connected, |slot| health(links, slot, group)),
+                skips_shards,
                 is_gateway: matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)),
                 may_be_isolated: owner.is_routed()
                     && owner.is_leaf()
@@ -140,13 +144,14 @@ impl Router {
         let scope = self.redirect_scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group);
-        // As in `redirect_among`: if another server has redirected the message here and this
-        // shard's own members have not taken it, it goes no further, or it could circle for ever.
-        let queue = queue.filter(|queue| {
-            !(message.origin.was_redirected_remotely() && groups.has_clients(queue))
-        });
+        // As in `redirect_among`, such a message must not reach a shard that would send it away.
+        let is_refused = message.origin.was_redirected_remotely()
+            && queue.is_some_and(|queue| groups.has_clients(queue));
         let shard = |member: Member| {
             let owner = self.subscriptions.get(member.id.index())?.owner;
+            if is_refused && !matches!(owner, Owner::Shard(_)) {
+                return None;
+            }
             match scope.target(links, owner, message, Some(group))? {
                 RemoteTarget::Shard(shard) => Some(shard),
                 RemoteTarget::ShardRoutes(_) | RemoteTarget::Link(_) => None,
