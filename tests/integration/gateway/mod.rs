@@ -5,7 +5,7 @@ mod jetstream;
 mod peers;
 mod supercluster;
 
-use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::client::{Client, await_interest, credentials};
 use ringmesh_test_support::{Broker, Kind, Listener, on_each_kind, poll};
 
 on_each_kind! {
@@ -290,4 +290,31 @@ fn monitoring_shows_both_directions(kind: Kind) {
     let gateway = &a.monitor_json("/varz")["gateway"];
     assert_eq!((&gateway["name"], &gateway["host"]), (&"A".into(), &"127.0.0.1".into()));
     assert_eq!(b.monitor_json("/varz")["gateway"]["gateways"][0]["name"], "A");
+}
+
+/// A shard whose members refuse a job would pass it to its gateway, whose members may refuse it too.
+#[test]
+fn job_stays_in_the_cluster_if_one_shard_has_a_member_that_may_have_it() {
+    const JOBS: usize = 200;
+    let users = "authorization { users: [
+        {user: all, password: p}, {user: some, password: p, permissions: {subscribe: {deny: work.one}}}
+    ] }";
+    let [a, b] = two([Kind::Ringmesh { shards: 4 }; 2], users);
+    let join = |mut member: Client| {
+        member.queue_subscribe("work.*", "group");
+        member.flush();
+        member
+    };
+    let mut far = join(b.client_as(&credentials("some", "p")));
+    let _denied: Vec<Client> =
+        (0..4).map(|_| join(a.client_as(&credentials("some", "p")))).collect();
+    let mut member = join(a.client_as(&credentials("all", "p")));
+    for _ in 0..4 {
+        let mut publisher = a.client_as(&credentials("all", "p"));
+        await_interest(&mut publisher, &mut far);
+        (0..JOBS).for_each(|_| publisher.publish("work.one", ""));
+        publisher.flush();
+        member.flush();
+        assert_eq!(member.take_all().len(), JOBS);
+    }
 }

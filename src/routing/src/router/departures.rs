@@ -11,7 +11,7 @@
 //!   such *limited* members, and pick a shard that has no others only as a last resort.
 //! - If its connection has closed, it loses what was on its way, as on nats-server.
 //!
-//! A member whose deny list covers some of its subjects is limited too, for those subjects.
+//! A member whose deny list covers some of its subjects is [limited](super::limited) too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use ringmesh_base::subject::{self, Name};
 use ringmesh_base::work;
 use ringmesh_ring::Token;
 
-use super::limited::{Limit, LimitedMembers};
+use super::limited::{Limit, LimitedMembers, Odds};
 use super::publish::Publication;
 use super::redirect::link_to;
 use super::shadows::may_be_imported;
@@ -121,11 +121,11 @@ impl Departures {
     /// Whether some members of a group may have to be avoided.
     #[inline]
     pub(super) fn has_limited(&self) -> bool {
-        self.has_foreign() && !self.limited.is_empty()
+        !self.limited.is_empty()
     }
 
-    /// The other shards not to pick, because all their members may refuse the message and it could
-    /// then not be redirected.
+    /// The other shards not to pick, because all their members refuse the message, or because they
+    /// all may and it could then not be redirected.
     #[cold]
     pub(super) fn shards_to_avoid(
         &self,
@@ -134,12 +134,11 @@ impl Departures {
         message: &Message<'_>,
         owner: impl Fn(Member) -> Option<Owner>,
     ) -> ShardSet {
-        if !self.bars_redirect((matches, groups), queue, &owner) {
-            return ShardSet::NONE;
-        }
+        let is_barred = self.has_foreign() && self.bars_redirect((matches, groups), queue, &owner);
+        let odds = if is_barred { Odds::Possible } else { Odds::Certain };
         let avoided = |member: Member| {
             let Owner::Shard(shard) = owner(member)? else { return None };
-            let refusing = self.limited.refusing(shard, message, &queue.name);
+            let refusing = self.limited.refusing(shard, message, &queue.name, odds);
             // A shard has one entry for each filter, and picks among the members of all of them.
             let entries = groups.others(queue).filter(|other| other.id == member.id);
             (refusing > 0 && refusing >= entries.map(|entry| entry.weight).sum()).then_some(shard)

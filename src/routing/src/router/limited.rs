@@ -1,7 +1,9 @@
 //! Queue members on other shards that may refuse a message.
 //!
-//! Beside a nats-server, a shard must not pick such a member for a message that could not be
-//! redirected. [`departures`](super::departures) has the reason.
+//! A shard passes over another whose members are all denied a message, as nats-server passes over
+//! such a client. Otherwise the message would be [redirected](super::redirect) from there, perhaps
+//! to a leaf node although this cluster has a member for it. Where it
+//! [could not be redirected](super::departures), the mere chance of a refusal is reason enough.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -23,22 +25,35 @@ pub enum Limit {
     Denied(Arc<Permissions>, Option<Arc<StreamImport>>),
 }
 
+/// How sure it is that a member refuses a message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Odds {
+    None,
+    Possible,
+    Certain,
+}
+
 impl Limit {
-    fn may_refuse(&self, message: &Message<'_>, group: &Name) -> bool {
-        let Self::Denied(permissions, import) = self else { return true };
+    fn odds(&self, message: &Message<'_>, group: &Name) -> Odds {
+        let Self::Denied(permissions, import) = self else { return Odds::Possible };
         let renamed = import.as_ref().map(|import| import.rename(message.subject));
         let routed = match &renamed {
             Some(Some(renamed)) => renamed,
-            Some(None) => return true,
+            Some(None) => return Odds::Certain,
             None => message.subject,
         };
-        // A consumer's delivery is also checked under the stored subject. Whether an alias is
-        // withheld depends on more than the deny list, so assume that it is.
-        let (delivered, _) = routed.delivered_as(message.reply);
-        [routed, delivered].into_iter().any(|subject| {
-            namespace::may_have_prefix(subject)
-                || permissions.withholds(subject, Some(group.as_bytes()))
-        })
+        let odds = |subject: &[u8]| {
+            if permissions.withholds(subject, Some(group.as_bytes())) {
+                Odds::Certain
+            } else if namespace::may_have_prefix(subject) {
+                // Whether an alias is withheld depends on more than the deny list.
+                Odds::Possible
+            } else {
+                Odds::None
+            }
+        };
+        // A consumer's delivery is also checked under the stored subject.
+        odds(routed).max(odds(routed.delivered_as(message.reply).0))
     }
 
     /// What tells limits apart. With JWTs, each worker has permissions of its own, and a message
@@ -112,12 +127,18 @@ impl LimitedMembers {
         self.0.is_empty()
     }
 
-    /// How many of a shard's members of `group` may refuse the message, at most.
-    pub(super) fn refusing(&self, shard: ShardId, message: &Message<'_>, group: &Name) -> u32 {
+    /// How many of a shard's members of `group` refuse the message with at least these odds.
+    pub(super) fn refusing(
+        &self,
+        shard: ShardId,
+        message: &Message<'_>,
+        group: &Name,
+        odds: Odds,
+    ) -> u32 {
         let groups = self.0.get(&(shard, message.account));
         let limits = groups.and_then(|groups| groups.get(group.as_bytes())).into_iter().flatten();
         limits
-            .filter(|(limit, _)| limit.may_refuse(message, group))
+            .filter(|(limit, _)| limit.odds(message, group) >= odds)
             .flat_map(|(_, filters)| filters)
             .filter(|(filter, _)| subject::matches(filter, message.subject))
             .map(|(_, members)| members)
@@ -154,12 +175,16 @@ mod tests {
         };
         let mut limited = LimitedMembers::default();
         count(&mut limited, 1);
-        let refusing = |message| limited.refusing(ShardId(1), &message, Name::new(b"q").unwrap());
-        assert_eq!(refusing(message("job.one")), 2);
-        assert_eq!(refusing(message("job.two")), 0);
-        assert_eq!(refusing(message("$MQTT.msgs.x")), 1);
+        let refusing = |message| {
+            let group = Name::new(b"q").unwrap();
+            [Odds::Possible, Odds::Certain]
+                .map(|odds| limited.refusing(ShardId(1), &message, group, odds))
+        };
+        assert_eq!(refusing(message("job.one")), [2, 2]);
+        assert_eq!(refusing(message("job.two")), [0, 0]);
+        assert_eq!(refusing(message("$MQTT.msgs.x")), [1, 0]);
         let reply = Subject::new(b"$JS.ACK.S.C.1.1.1.1.0@x").ok();
-        assert_eq!(refusing(Message { reply, ..message("inbox") }), 1);
+        assert_eq!(refusing(Message { reply, ..message("inbox") }), [1, 1]);
 
         count(&mut limited, -1);
         assert!(limited.is_empty());

@@ -47,7 +47,7 @@ struct Allowed {
     routes: bool,
     /// Servers behind routes of other shards.
     shard_routes: bool,
-    /// Shards whose members may all [refuse](super::limited) the message.
+    /// Shards whose members would all [refuse](super::limited) the message.
     avoided: ShardSet,
     /// The tier that is being tried.
     rank: Rank,

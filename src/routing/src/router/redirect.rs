@@ -26,9 +26,6 @@ struct Drawbacks {
     /// The state of the link to the target. Behind a link that has failed or is silent, the message
     /// may be late or lost.
     health: LinkHealth,
-    /// This shard's members have refused the message, and the target is no other shard's members.
-    /// If another server's members refuse it too, it is dropped, so those of this server go first.
-    skips_shards: bool,
     /// The target is in another cluster.
     is_gateway: bool,
     /// The message is from a leaf node, and the target stands for the leaf nodes of another server.
@@ -62,13 +59,13 @@ impl Router {
         let scope = self.redirect_scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
-        // If this shard has members, none took the message, for example because of a deny rule. If
-        // another server has redirected it here, only other shards' members may still get it: the
-        // interest stays, so two such servers would pass it back and forth for ever.
-        let has_clients = groups.has_clients(queue);
+        // Another server has redirected the message here, and this shard has members, but none took
+        // it, for example because their permissions deny it. Only other shards' clients may still
+        // get it: the interest stays, so two such servers would pass it back and forth for ever.
+        let is_refused = message.origin.was_redirected_remotely() && groups.has_clients(queue);
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
-        // The same holds for members on this server's leaf nodes, which isolation or permissions
-        // can bar. A leaf node of another shard may still take the message, but no other server.
+        // Members on this server's leaf nodes, which isolation or permissions can bar, could make
+        // it circle too. Another shard may still take the message, but no other server.
         let is_own_leaf = |owner| match owner {
             Owner::Leaf(slot) => {
                 let leaf = links.at(slot).and_then(|link| link.kind.leaf());
@@ -85,9 +82,8 @@ impl Router {
             served_links(links, matches.plain.iter().copied().filter_map(owner)).collect();
         let assess = |member| {
             let owner = owner(member).filter(|owner| !(stays_here && owner.is_routed()))?;
-            let skips_shards = has_clients && !matches!(owner, Owner::Shard(_));
             if owner.link().is_some_and(|slot| served.contains(&slot))
-                || (skips_shards && message.origin.was_redirected_remotely())
+                || (is_refused && !matches!(owner, Owner::Shard(_)))
             {
                 return None;
             }
@@ -96,7 +92,6 @@ impl Router {
                 health: owner
                     .link()
                     .map_or(LinkHealth::Connected, |slot| health(links, slot, group)),
-                skips_shards,
                 is_gateway: matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)),
                 may_be_isolated: owner.is_routed()
                     && owner.is_leaf()
