@@ -1,5 +1,5 @@
-//! Compiles the executable's allocator, and finds the commit for `ringmesh -v`, INFO and `/varz`.
-//! Only this package depends on them, so a commit rebuilds none of the crates below.
+//! Finds the commit for `ringmesh -v`, INFO and `/varz`. Only this package depends on it, so a
+//! commit rebuilds none of the crates below.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,38 +18,6 @@ fn main() {
         .or_else(checked_out);
     let commit: String = commit.unwrap_or_default().chars().take(DIGITS).collect();
     println!("cargo::rustc-env=RINGMESH_COMMIT={commit}");
-    link_mimalloc();
-}
-
-/// Links mimalloc into the executable, and not into programs that embed the library.
-///
-/// By default, mimalloc packs blocks of 84 to 512 KiB into pages of 4 MiB, and one live block keeps
-/// its whole page resident. A burst of messages of varied sizes would leave many such pages behind.
-/// `libmimalloc-sys` has no feature that turns them off, so only its sources are used.
-fn link_mimalloc() {
-    let include = std::env::var("DEP_MIMALLOC_INCLUDE_DIR").expect("libmimalloc-sys sets it");
-    let objects = cc::Build::new()
-        .file(Path::new(&include).join("../src/static.c"))
-        .include(&include)
-        .define("MI_ENABLE_LARGE_PAGES", "0")
-        .define("MI_NO_THP", "1")
-        .define("MI_DEBUG", "0")
-        .define("MI_BUILD_RELEASE", None)
-        .define("NDEBUG", None)
-        .flag("-ftls-model=initial-exec")
-        .flag("-Wno-error=date-time")
-        // Unoptimised, every allocation of every test would be many times slower.
-        .opt_level(if std::env::var("PROFILE").is_ok_and(|name| name == "release") { 3 } else { 1 })
-        .compile_intermediates();
-    for object in objects {
-        println!("cargo::rustc-link-arg-bins={}", object.display());
-    }
-    // Cargo puts these objects after the system's libraries, and GNU ld does not go back to an
-    // archive. The executable would lack whatever only mimalloc needs from them. At this point `-lc`
-    // selects the shared library, with which a static executable links, but crashes.
-    let features = std::env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
-    let libc = if features.contains("crt-static") { "-l:libc.a" } else { "-lc" };
-    println!("cargo::rustc-link-arg-bins=-Wl,--start-group,-lgcc,{libc},--end-group");
 }
 
 fn checked_out() -> Option<String> {

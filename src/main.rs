@@ -5,6 +5,8 @@
 use std::io::Write;
 use std::process::ExitCode;
 
+// Links the library whose functions `Mimalloc` calls.
+use libmimalloc_sys as _;
 use ringmesh_config::Invocation;
 use ringmesh_ring::{Heap, Mimalloc};
 use ringmesh_server::{doctor, run_store_command, signals};

@@ -75,7 +75,7 @@ class Server:
             connection.request("GET", f"/{endpoint}")
             response = connection.getresponse()
             return json.load(response) if response.status == 200 else {}
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return {}
         finally:
             connection.close()

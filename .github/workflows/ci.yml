@@ -25,8 +25,15 @@ jobs:
           # scripts/check-fixtures compares with the last release.
           fetch-depth: 0
       # The lints deny warnings, so each new version of Clippy could fail an unrelated change.
-      - run: rustup toolchain install 1.95.0 --profile default && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --profile default && rustup default 1.100.1
       - uses: Swatinem/rust-cache@v2
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: benches/breadth/go.mod
+          cache: false
       - run: .ci/lint --full
 
   # The job `test` runs as an ordinary user, and so skips these tests.

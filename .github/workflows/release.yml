@@ -25,6 +25,9 @@ jobs:
           # scripts/check-fixtures compares with the last release.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Check that the tag, the version and the changelog agree
         if: github.event_name == 'push'
         run: scripts/release-notes "${GITHUB_REF_NAME#v}"

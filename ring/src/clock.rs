@@ -67,7 +67,6 @@ mod tests {
 
     #[test]
     fn a_stale_reading_is_not_taken_for_a_step() {
-        #[expect(clippy::disallowed_methods, reason = "the function under test")]
         let clocks = Clocks::read();
         assert_eq!(clocks_at(Time::ZERO).wall, clocks.wall_at(Time::ZERO));
     }

@@ -76,7 +76,7 @@ class Client:
     def handle_readable(self):
         try:
             self.input += self.connection.receive()
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             raise Disconnected(f"{self.name} was disconnected: {self.errors}") from None
         while self.parse_operation():
             pass
@@ -158,7 +158,7 @@ class Tcp:
     def receive(self):
         try:
             data = self.socket.recv(65536)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return b""
         if not data:
             raise ConnectionResetError("the server closed the connection")

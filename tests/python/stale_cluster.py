@@ -26,7 +26,7 @@ async def retry(step):
     while True:
         try:
             return await asyncio.wait_for(step(), 3)
-        except (AssertionError, TimeoutError, nats.errors.Error):
+        except AssertionError, TimeoutError, nats.errors.Error:
             await asyncio.sleep(0.2)
 
 

@@ -234,7 +234,7 @@ class JetStream:
                 await impatient.account_info()
                 await impatient.streams_info()
                 return
-            except (nats.errors.Error, nats.js.errors.Error, TimeoutError):
+            except nats.errors.Error, nats.js.errors.Error, TimeoutError:
                 await asyncio.sleep(0.05)
 
     async def stream(self, name, **options):

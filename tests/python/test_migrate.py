@@ -78,7 +78,7 @@ async def eventually(attempt):
     while True:
         try:
             return await attempt()
-        except (AssertionError, nats.errors.Error, TimeoutError):
+        except AssertionError, nats.errors.Error, TimeoutError:
             if time.monotonic() > deadline:
                 raise
             await asyncio.sleep(0.1)

@@ -33,7 +33,7 @@ async def eventually(attempt):
     while True:
         try:
             return await attempt()
-        except (AssertionError, nats.errors.Error):
+        except AssertionError, nats.errors.Error:
             if asyncio.get_running_loop().time() > deadline:
                 raise
             await asyncio.sleep(0.1)

@@ -57,7 +57,7 @@ async def eventually(attempt):
     while True:
         try:
             return await asyncio.wait_for(attempt(), LIMIT / 10)
-        except (AssertionError, TimeoutError, nats.errors.Error):
+        except AssertionError, TimeoutError, nats.errors.Error:
             if asyncio.get_running_loop().time() > deadline:
                 raise
             await asyncio.sleep(0.05)

@@ -4,10 +4,17 @@ description: Installs every program that a test needs, and makes a missing one f
 runs:
   using: composite
   steps:
+    - uses: actions/setup-python@v6
+      with:
+        python-version-file: .python-version
+    - uses: actions/setup-go@v6
+      with:
+        go-version-file: benches/breadth/go.mod
+        cache: false
     - uses: actions/cache@v4
       with:
         path: ~/.cache/ringmesh
-        key: tools-${{ runner.arch }}-${{ hashFiles('scripts/tools') }}
+        key: tools-${{ runner.arch }}-${{ hashFiles('scripts/tools', '.python-version') }}
     - uses: taiki-e/install-action@v2
       with:
         tool: nextest,mdbook

@@ -29,7 +29,7 @@ const PAGE: usize = 4096;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Heap<S>(pub S);
 
-/// mimalloc. A program that uses this type must link that library, as build.rs does.
+/// mimalloc. A program that uses this type must link that library.
 ///
 /// Its methods are `#[inline]`, so that only such a program refers to the library's symbols.
 #[derive(Clone, Copy, Debug, Default)]

@@ -2,7 +2,7 @@
 
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 use super::jwt::{Rights, Window};
 
@@ -27,7 +27,7 @@ pub(super) fn expiry(
         "" => TimeZone::system(),
         name => ringmesh_base::zone::named(name).ok_or("its times_location is unknown")?,
     };
-    let now = Timestamp::from_second(now).map_err(|_| OUTSIDE)?.to_zoned(zone);
+    let now = Timestamp::from_second(now).map_err(|_| OUTSIDE)?.to_zoned_datetime(zone);
     let mut latest = None;
     for window in &rights.times {
         let end = end_of(window, &now).map_err(|_| "its connect times are not HH:MM:SS")?;
@@ -39,7 +39,7 @@ pub(super) fn expiry(
 
 /// The end of a window, if the window is open now. A window that starts after its end, such as
 /// 22:00 to 06:00, spans midnight.
-fn end_of(window: &Window, now: &Zoned) -> Result<Option<i64>, jiff::Error> {
+fn end_of(window: &Window, now: &ZonedDateTime) -> Result<Option<i64>, jiff::Error> {
     let parse = |text: &str| Time::strptime("%H:%M:%S", text);
     let start = parse(&window.start)?;
     let end = parse(&window.end)?;
@@ -50,7 +50,9 @@ fn end_of(window: &Window, now: &Zoned) -> Result<Option<i64>, jiff::Error> {
         (true, false, true) => now.date().tomorrow()?,
         (false, _, _) | (true, false, false) => return Ok(None),
     };
-    Ok(Some(day.to_datetime(end).to_zoned(now.time_zone().clone())?.timestamp().as_second()))
+    Ok(Some(
+        day.to_datetime(end).to_zoned_datetime(now.time_zone().clone())?.timestamp().as_second(),
+    ))
 }
 
 #[cfg(test)]

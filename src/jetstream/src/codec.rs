@@ -7,13 +7,15 @@
 //! format. Some values grow by appending, such as the list of a consumer's changes. Such a value is
 //! a *series*: encoded items one after the other, with no count in front.
 
+use std::convert::Infallible;
+
 use serde::{Deserialize, Serialize};
 
 /// Why a stream cannot load a part of its state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidState {
-    #[error("malformed value: {0}")]
-    Value(#[from] postcard::Error),
+    #[error("malformed value: {0:?}")]
+    Value(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
     #[error("invalid definition: {0}")]
     Definition(serde_json::Error),
     #[error("consumer {0}: {1}")]
@@ -32,7 +34,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
 }
 
 pub(crate) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
-    postcard::to_io(value, out).expect("a vector takes any bytes");
+    postcard::to_extend(value, out).expect("a vector takes any bytes");
 }
 
 pub(crate) fn decode<'a, T: Deserialize<'a>>(mut input: &'a [u8]) -> Result<T, InvalidState> {

@@ -153,7 +153,7 @@ impl SavedIds {
 }
 
 fn put(out: &mut Vec<u8>, value: &impl Serialize) {
-    postcard::to_io(value, out).expect("a vector takes any bytes");
+    postcard::to_extend(value, out).expect("a vector takes any bytes");
 }
 
 fn take<'a, T: Deserialize<'a>>(input: &mut &'a [u8]) -> Option<T> {

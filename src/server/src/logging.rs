@@ -414,7 +414,7 @@ impl Writer {
             LogFormat::Text => line.text.as_str().into(),
             LogFormat::Json => String::from_utf8_lossy(self.batch[start..].trim_ascii_end()),
         };
-        match syslog.send(&line.at.to_zoned(self.zone.clone()), line.severity, &text) {
+        match syslog.send(&line.at.to_zoned_datetime(self.zone.clone()), line.severity, &text) {
             Ok(()) => self.batch.truncate(start),
             Err(unsent) => {
                 if let Some(warning) = unsent.warning {
@@ -433,7 +433,10 @@ impl Writer {
 
     fn append_json(&mut self, line: &Line) {
         let time = self.options.time.then(|| {
-            line.at.to_zoned(self.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string()
+            line.at
+                .to_zoned_datetime(self.zone.clone())
+                .strftime("%Y-%m-%dT%H:%M:%S%.6f%:z")
+                .to_string()
         });
         let level = line.severity.name();
         let pid = std::process::id();
@@ -445,7 +448,7 @@ impl Writer {
     fn append_text(&mut self, line: &Line) {
         write!(self.batch, "[{}] ", std::process::id()).expect("writing to memory does not fail");
         if self.options.time {
-            let at = line.at.to_zoned(self.zone.clone());
+            let at = line.at.to_zoned_datetime(self.zone.clone());
             write!(self.batch, "{} ", at.strftime("%Y/%m/%d %H:%M:%S%.6f"))
                 .expect("writing to memory does not fail");
         }
@@ -532,7 +535,7 @@ impl Writer {
 
     /// Renames the file with a timestamp suffix and opens a new one.
     fn rotate(&mut self, path: &Path) -> Result<PathBuf, String> {
-        let now = Timestamp::now().to_zoned(self.zone.clone());
+        let now = Timestamp::now().to_zoned_datetime(self.zone.clone());
         let mut backup = path.as_os_str().to_owned();
         backup.push(now.strftime(".%Y.%m.%d.%H.%M.%S%.9f").to_string());
         let backup = PathBuf::from(backup);

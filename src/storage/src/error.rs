@@ -1,8 +1,12 @@
 //! The errors of the storage engine.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
 use ringmesh_ring::Errno;
+
+/// Why stored bytes are not the postcard encoding of a value.
+pub(crate) type Undecodable = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
 
 /// A storage error. It displays as one line, with a remedy where there is one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{Edit, Image};
 use crate::cow_map::CowMap;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, Undecodable};
 use crate::frame::{
     Codec, FILE_HEADER, FRAME_HEADER, FileKind, FrameError, Place, Sealer, frame_kind, frame_len,
     is_unencrypted,
@@ -639,7 +639,7 @@ impl Contents {
     }
 
     /// Applies the payload of a frame to `contents`, or starts from it.
-    fn decode(contents: Option<Self>, payload: &[u8]) -> Result<Self, postcard::Error> {
+    fn decode(contents: Option<Self>, payload: &[u8]) -> Result<Self, Undecodable> {
         let ((sequence, shard), mut rest) = postcard::take_from_bytes(payload)?;
         let partitions = contents.map(|earlier| earlier.partitions).unwrap_or_default();
         let mut contents = Self { sequence, shard, partitions };
@@ -884,7 +884,7 @@ fn choose(loaded: &[Result<Loaded, Unusable>; 2]) -> Result<usize> {
 }
 
 fn encode(payload: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, payload).expect("encoding into memory cannot fail")
+    postcard::serialize_with_flavor(value, payload).expect("encoding into memory cannot fail")
 }
 
 /// Turns a full disk into `Ok(false)` and success into `Ok(true)`. Other errors pass through.

@@ -23,7 +23,7 @@ def connect(name, listener, port, tls, credentials):
         if listener == "mqtt":
             return MqttPeer(name, port, tls, credentials(""))
         connection = (WebSocket if listener == "websocket" else Tcp)(port, tls)
-    except (ConnectionResetError, BrokenPipeError, ssl.SSLError):
+    except ConnectionResetError, BrokenPipeError, ssl.SSLError:
         return FailedHandshake()
     kind = LeafPeer if listener == "leaf" else NatsPeer
     return kind(name, connection, credentials(connection.info.get("nonce", "")))

@@ -69,7 +69,13 @@ fn data(disk: &SimDisk, path: &Path) -> Vec<u8> {
     if !is_wal(path) {
         return bytes;
     }
-    bytes.chunks_exact(SECTOR).flat_map(|sector| &sector[..SECTOR_DATA]).copied().collect()
+    bytes
+        .as_chunks::<SECTOR>()
+        .0
+        .iter()
+        .flat_map(|sector| &sector[..SECTOR_DATA])
+        .copied()
+        .collect()
 }
 
 /// The frames of a manifest, a WAL file or a segment.
@@ -104,7 +110,8 @@ fn forge(disk: &SimDisk, path: &Path, frame: &Range<usize>, offset: usize, mask:
     if is_wal(path) {
         // Recovery ignores the sector checks of a block whose frame is valid.
         let mut file = disk.content(path);
-        for (sector, data) in file.chunks_exact_mut(SECTOR).zip(bytes.chunks_exact(SECTOR_DATA)) {
+        let (sectors, _) = file.as_chunks_mut::<SECTOR>();
+        for (sector, data) in sectors.iter_mut().zip(bytes.as_chunks::<SECTOR_DATA>().0) {
             sector[..SECTOR_DATA].copy_from_slice(data);
         }
         bytes = file;

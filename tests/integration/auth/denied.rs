@@ -112,7 +112,7 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
         let received = client.ping();
         // Ignore the server's keepalive PINGs.
         let lines: Vec<_> = received.split("\r\n").filter(|line| *line != "PING").collect();
-        for pair in lines.chunks_exact(2) {
+        for pair in lines.as_chunks::<2>().0 {
             let sid: usize = pair[0].split(' ').nth(2).unwrap().parse().unwrap();
             let message: usize = pair[1].parse().unwrap();
             *had.entry((user, sid, message)).or_insert(0) += 1;

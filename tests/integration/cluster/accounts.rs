@@ -447,9 +447,9 @@ fn rolling_reloads_that_replace_an_account_lose_no_interest_and_leave_none_behin
             assert!(stored.is_some(), "round {number}, from node {node}");
         }
     }
-    for node in 0..2 {
+    for node in &cluster.nodes[..2] {
         let of_removed_accounts = || {
-            let routez = cluster.nodes[node].monitor("/routez?subs=detail").to_string();
+            let routez = node.monitor("/routez?subs=detail").to_string();
             ["T0", "T1"].iter().any(|name| routez.contains(&format!("\"account\":\"{name}\"")))
         };
         assert!(poll(|| (!of_removed_accounts()).then_some(())).is_some());

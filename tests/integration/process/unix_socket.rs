@@ -95,7 +95,7 @@ fn only_a_stale_socket_is_replaced() {
     assert_eq!(std::fs::read(&path).unwrap(), b"data");
 }
 
-const GO_CLIENT: &str = "github.com/nats-io/nats.go@v1.55.0";
+const GO_CLIENT: &str = "github.com/nats-io/nats.go@v1.56.0";
 
 #[test]
 #[ignore = "downloads and compiles the Go client"]

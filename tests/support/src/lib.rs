@@ -33,6 +33,9 @@ pub mod websocket;
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
+// Only for the features that it enables; see Cargo.toml.
+use async_nats as _;
+
 pub use broker::{Broker, Listener};
 pub use client::{Client, Event, Message, await_interest, credentials};
 pub use cluster::{Cluster, Plan};

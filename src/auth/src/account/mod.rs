@@ -164,7 +164,7 @@ impl ConnectionQuota {
     pub fn take(&self) -> bool {
         let max = self.local_max();
         let more = |taken| max.is_none_or(|max| taken < max).then_some(taken + 1);
-        self.counts.local.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
+        self.counts.local.try_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
     /// The part of the limit that the account's clients on other servers have left for this server.

@@ -6,7 +6,7 @@
 //! import.
 
 use std::fs::File;
-use std::io::{ErrorKind, Seek, SeekFrom};
+use std::io::{ErrorKind, Read as _, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -107,7 +107,13 @@ fn digest_files(directory: &Path, digest: &mut Sha256) -> Result<()> {
             let start = if has_checksum { metadata.len().saturating_sub(TAIL_BYTES) } else { 0 };
             let read = File::open(&path).and_then(|mut file| {
                 file.seek(SeekFrom::Start(start))?;
-                std::io::copy(&mut file, digest)
+                let mut chunk = [0; 8192];
+                loop {
+                    match file.read(&mut chunk)? {
+                        0 => return Ok(()),
+                        len => digest.update(&chunk[..len]),
+                    }
+                }
             });
             read.map_err(Error::io(&path))?;
         }

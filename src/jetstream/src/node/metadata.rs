@@ -242,7 +242,7 @@ fn addresses(group: GroupId, ctx: &Context) -> Bytes {
         .map(|replica| replica.member.node)
         .filter_map(|node| Some(Address { node, shard: ctx.node.shard_of(group, node)? }))
         .collect();
-    postcard::to_extend(&addresses, Vec::new()).expect("addresses serialize").into()
+    postcard::to_vec(&addresses).expect("addresses serialize").into()
 }
 
 fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<Decision, ApiError> {

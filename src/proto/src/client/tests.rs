@@ -280,7 +280,7 @@ fn line_at_the_limit_waits_for_the_byte_after_cr() {
 #[test]
 fn an_incomplete_line_never_outgrows_the_buffer() {
     for verb in ["PUB ", "HPUB ", "CONNECT", "CONNECT ", "PING", "+OK", "-ERR ", "INFO", "UNSUB "] {
-        for filler in [b'a', b' ', b'\r'] {
+        for filler in *b"a \r" {
             let mut line = verb.as_bytes().to_vec();
             line.resize(control_line_bytes_max(MAX), filler);
             assert_ne!(next(&line, MAX), Step::Incomplete, "{verb} {filler}");

@@ -285,7 +285,7 @@ impl Record {
 
 /// Encodes a record or a message, prefixed with its format.
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, vec![FORMAT]).expect("encoding to memory cannot fail")
+    postcard::serialize_with_flavor(value, vec![FORMAT]).expect("encoding to memory cannot fail")
 }
 
 /// Decodes what [`encode`] wrote. Later versions may append fields without changing the format.

@@ -63,7 +63,7 @@ impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut frame = Vec::with_capacity(FRAME_BYTES_MIN);
         frame.push(VERSION);
-        postcard::to_extend(self, frame).expect("a header serializes")
+        postcard::serialize_with_flavor(self, frame).expect("a header serializes")
     }
 }
 

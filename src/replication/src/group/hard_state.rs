@@ -80,9 +80,9 @@ impl HardState {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        let mut bytes = postcard::to_extend(self, vec![VERSION]);
+        let mut bytes = postcard::serialize_with_flavor(self, vec![VERSION]);
         if self.syncs != Syncs::default() {
-            bytes = bytes.and_then(|bytes| postcard::to_extend(&self.syncs, bytes));
+            bytes = bytes.and_then(|bytes| postcard::serialize_with_flavor(&self.syncs, bytes));
         }
         bytes.expect("a hard state serializes").into()
     }

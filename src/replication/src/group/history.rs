@@ -52,7 +52,7 @@ impl Lineage {
     /// The data of an annotation.
     pub(super) fn encode_annotation(&self, membership: &Membership) -> Bytes {
         let data = membership.encode().to_vec();
-        postcard::to_extend(self, data).expect("a lineage serializes").into()
+        postcard::serialize_with_flavor(self, data).expect("a lineage serializes").into()
     }
 
     /// Adds an applied entry.

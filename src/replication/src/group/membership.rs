@@ -190,7 +190,9 @@ impl Membership {
     }
 
     pub(super) fn encode(&self) -> bytes::Bytes {
-        postcard::to_extend(self, vec![VERSION]).expect("a membership serializes").into()
+        postcard::serialize_with_flavor(self, vec![VERSION])
+            .expect("a membership serializes")
+            .into()
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {

@@ -141,7 +141,9 @@ impl Envelope {
     }
 
     pub(super) fn encode(&self) -> Bytes {
-        postcard::to_extend(self, Vec::with_capacity(96)).expect("an envelope serializes").into()
+        postcard::serialize_with_flavor(self, Vec::with_capacity(96))
+            .expect("an envelope serializes")
+            .into()
     }
 }
 

@@ -362,7 +362,7 @@ impl FenwickTree {
         let number = self.0.len() + 1;
         // The new entry sums the weights `covered + 1..=number`, of which all but the last exist
         // already. Entry 4, for example, starts as the sum of the weights 1 to 3.
-        let covered = number - (number & number.wrapping_neg());
+        let covered = number - number.isolate_lowest_one();
         self.0.push(0);
         self.0[number - 1] = self.before(number - 1) - self.before(covered);
     }
@@ -377,7 +377,7 @@ impl FenwickTree {
         let mut number = position + 1;
         while let Some(sum) = self.0.get_mut(number - 1) {
             *sum = sum.wrapping_add(change);
-            number += number & number.wrapping_neg();
+            number += number.isolate_lowest_one();
         }
     }
 

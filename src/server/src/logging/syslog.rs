@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, ToSocketAddrs as _, UdpSocket};
 use std::time::Duration;
 
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 use ringmesh_config::SyslogReceiver;
 use syslog::{Facility, LoggerBackend};
 
@@ -51,7 +51,7 @@ impl Syslog {
     /// Sends one line. If the connection has broken, it opens a new one first.
     pub(super) fn send(
         &mut self,
-        at: &Zoned,
+        at: &ZonedDateTime,
         severity: Severity,
         text: &str,
     ) -> Result<(), Unsent> {
@@ -92,7 +92,7 @@ impl Syslog {
 
     /// Formats a message as Go's `log/syslog` does, so that a receiver's rules keep matching. The
     /// formatters of the `syslog` crate give the time in UTC without saying so.
-    fn encode(&self, at: &Zoned, severity: Severity, text: &str) -> String {
+    fn encode(&self, at: &ZonedDateTime, severity: Severity, text: &str) -> String {
         let level = match severity {
             Severity::Fatal => syslog::Severity::LOG_CRIT,
             Severity::Error => syslog::Severity::LOG_ERR,

@@ -77,7 +77,7 @@ impl HandshakeRate {
             })
         };
         // Relaxed: the counter synchronizes nothing.
-        let before = self.window.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let before = self.window.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         let after = next(before.unwrap_or_else(|packed| packed)).unwrap_or_default();
         after & COUNT > u64::from(limit)
     }

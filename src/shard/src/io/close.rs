@@ -335,7 +335,7 @@ impl Closer<'_> {
             if link.closing != Closing::No || !is_client(slot) {
                 continue;
             }
-            if left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_err() {
+            if left.try_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_err() {
                 break;
             }
             claimed.push(slot);

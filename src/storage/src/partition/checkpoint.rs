@@ -250,12 +250,13 @@ pub(crate) fn annotation_data(image: &Image) -> Result<Vec<u8>> {
 }
 
 fn put(key: &[u8], value: &impl Serialize) -> Edit {
-    Edit::Put(key.to_vec(), postcard::to_stdvec(value).expect("writing to a vector cannot fail"))
+    Edit::Put(key.to_vec(), postcard::to_vec(value).expect("writing to a vector cannot fail"))
 }
 
 fn parse<T: DeserializeOwned + Default>(image: &Image, key: &[u8]) -> Result<T> {
     let value = image.fields.get(key).map(|bytes| postcard::from_bytes(bytes)).transpose();
-    let corruption =
-        |error: postcard::Error| Error::corruption(Path::new("manifest"), 0, error.to_string());
-    Ok(value.map_err(corruption)?.unwrap_or_default())
+    let value = value.map_err(|error| {
+        Error::corruption(Path::new("manifest"), 0, format!("malformed field: {error:?}"))
+    });
+    Ok(value?.unwrap_or_default())
 }

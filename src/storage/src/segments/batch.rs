@@ -310,7 +310,7 @@ impl std::ops::SubAssign for Usage {
 
 /// Appends the postcard encoding of `value`.
 pub(super) fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {
-    postcard::to_extend(value, out).expect("a vector has no size limit")
+    postcard::serialize_with_flavor(value, out).expect("a vector has no size limit")
 }
 
 pub(super) fn to_u32(len: usize) -> u32 {

@@ -251,5 +251,5 @@ pub(super) fn missing(what: &str) -> Error {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("writing to a vector cannot fail")
+    postcard::to_vec(value).expect("writing to a vector cannot fail")
 }

@@ -14,11 +14,13 @@
 //! behind a damaged page only has to look at the start of each page.
 
 use bytes::Bytes;
+use postcard::{DecodeError, UnexpectedEnd};
 use ringmesh_ring::file::PAGE;
 use serde::{Deserialize, Serialize};
 
 use super::sectors;
 use crate::PartitionId;
+use crate::error::Undecodable;
 use crate::frame::frame_len;
 
 /// The frame kind of a block whose successor starts a new page.
@@ -180,13 +182,14 @@ impl Assembler {
         mut parts: &[u8],
         is_wanted: impl Fn(u64) -> bool,
         mut emit: impl FnMut(Record),
-    ) -> Result<Option<PartHeader>, postcard::Error> {
+    ) -> Result<Option<PartHeader>, Undecodable> {
         let mut last = None;
         while !parts.is_empty() {
             let (part, rest) = postcard::take_from_bytes::<PartHeader>(parts)?;
             let data;
-            (data, parts) =
-                rest.split_at_checked(part.len).ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+            (data, parts) = rest
+                .split_at_checked(part.len)
+                .ok_or(Undecodable::Decode(DecodeError::Pop(UnexpectedEnd)))?;
             if is_wanted(part.record.number)
                 && let Some(data) = self.join(&part, data)
             {

@@ -92,7 +92,7 @@ pub(super) fn append(frame: &Gather, page: &mut [u8], place: Place) {
 fn fill(frame: &Gather, pages: &mut [u8], mut kept: usize, place: Place) {
     let mut slices = frame.slices().filter(|slice| !slice.is_empty());
     let mut rest: &[u8] = &[];
-    for sector in pages.chunks_exact_mut(SECTOR) {
+    for sector in pages.as_chunks_mut::<SECTOR>().0 {
         let (data, check) = sector.split_at_mut(DATA);
         let mut filled = std::mem::take(&mut kept);
         while filled < DATA {
@@ -117,7 +117,7 @@ fn fill(frame: &Gather, pages: &mut [u8], mut kept: usize, place: Place) {
 pub(super) fn decode(sectors: &[u8], start: usize) -> Vec<u8> {
     let mut frame = Vec::with_capacity(capacity(sectors.len()));
     let mut skipped = (start % SECTOR).min(DATA);
-    for sector in sectors.chunks_exact(SECTOR).skip(start / SECTOR) {
+    for sector in sectors.as_chunks::<SECTOR>().0.iter().skip(start / SECTOR) {
         frame.extend_from_slice(&sector[std::mem::take(&mut skipped)..DATA]);
     }
     frame

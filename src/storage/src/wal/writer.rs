@@ -665,7 +665,7 @@ impl Writer {
             preceding,
         };
         let buffer = Vec::with_capacity(BLOCK_HEADER_MAX);
-        postcard::to_extend(&header, buffer).expect("a header serializes").into()
+        postcard::serialize_with_flavor(&header, buffer).expect("a header serializes").into()
     }
 
     /// Moves queued records into the block, and returns their partitions.

@@ -262,7 +262,7 @@ fn damage_to_the_first_blocks_of_the_wal_costs_no_replica_of_another_shard() {
     let messages = cluster.served(group);
     cluster.kill(0);
     // Every record that has the node id is damaged, the identity's among them.
-    let needle = postcard::to_extend(&node, Vec::new()).unwrap();
+    let needle = postcard::to_vec(&node).unwrap();
     let disk = &cluster.servers[0].drive.disk;
     let files = disk.files().into_iter().map(|(path, _)| path);
     for path in files.filter(|path| path.to_string_lossy().contains("-0/wal-")) {

@@ -53,7 +53,7 @@ impl Disk for Scarce {
                 self.disk.run(op)
             }
             FileOp::Open { .. }
-                if self.free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() =>
+                if self.free.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() =>
             {
                 op.refused(Errno::NO_DESCRIPTORS)
             }
