@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
+
 /// Formats bytes like Go's `%q`.
 #[derive(Clone, Copy, Debug)]
 pub struct Quoted<'a>(pub &'a [u8]);
@@ -58,13 +60,11 @@ fn escaped(out: &mut Vec<u8>, c: char) {
     }
 }
 
-/// Whether a character is printable, according to `escape_debug`.
+/// Whether a character outside ASCII is printable, as for Go's `unicode.IsPrint`. Rust's
+/// `escape_debug` would also escape combining marks, which many scripts cannot do without.
 fn is_printable(c: char) -> bool {
-    // A combining mark is escaped only at the start of a string, so prepend a letter.
-    let mut text = [b'a'; 5];
-    let len = 1 + c.encode_utf8(&mut text[1..]).len();
-    let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
-    text.escape_debug().nth(1) == Some(c)
+    let group = c.general_category_group();
+    !matches!(group, GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other)
 }
 
 fn hexadecimal(out: &mut Vec<u8>, prefix: &[u8], value: u32, digits: u32) {
