@@ -5,6 +5,7 @@ import collections
 import concurrent.futures
 import contextlib
 import itertools
+import multiprocessing
 import os
 import shlex
 import signal
@@ -71,7 +72,9 @@ def main():
     results = {}
     # Ctrl-C reaches the workers too, which stop their servers and return what they have.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
+    # A worker that is not forked does not import a package's `__main__`, and so lacks `run_batch`.
+    fork = multiprocessing.get_context("fork")
+    with concurrent.futures.ProcessPoolExecutor(options.jobs, fork) as pool:
         futures = [pool.submit(run_batch, batch, options) for batch in batches]
         for future in concurrent.futures.as_completed(futures):
             if done := future.result():
