@@ -281,6 +281,11 @@ fn job_from_a_route_finds_the_member_that_may_have_it() {
         member
     };
     let mut denied: Vec<Client> = (0..8).map(|at| join(at % 2, "some")).collect();
+    // An auto-unsubscribe limit must not hide a deny list.
+    for member in &mut denied[2..] {
+        member.unsubscribe_after(1, 1);
+        member.flush();
+    }
     let mut publisher = login(1, "all");
     for node in [0, 1] {
         let mut member = join(node, "all");

@@ -202,8 +202,10 @@ impl Router {
             return Vec::new();
         }
         let limit = |import| match denying {
-            Some(permissions) if max == 0 => Limit::Denied(Arc::clone(permissions), import),
-            _ => Limit::Count,
+            Some(permissions) => {
+                Limit::Denied { permissions: Arc::clone(permissions), import, has_count: max > 0 }
+            }
+            None => Limit::Count,
         };
         let interest: LimitedInterest =
             self.interest_with_shadows(id).map(|(key, import)| (key, limit(import))).collect();

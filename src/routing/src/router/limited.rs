@@ -21,8 +21,15 @@ use super::{InterestKey, Message};
 pub enum Limit {
     /// It has an auto-unsubscribe limit, so any message may be one too many.
     Count,
-    /// Its deny list may cover the subject, as its stream import renames it, if it has one.
-    Denied(Arc<Permissions>, Option<Arc<StreamImport>>),
+    /// Its deny list may cover the subject.
+    Denied {
+        /// The permissions that have the list.
+        permissions: Arc<Permissions>,
+        /// The stream import that renames the subject first.
+        import: Option<Arc<StreamImport>>,
+        /// Whether the member also has an auto-unsubscribe limit.
+        has_count: bool,
+    },
 }
 
 /// How sure it is that a member refuses a message.
@@ -35,7 +42,7 @@ pub(super) enum Odds {
 
 impl Limit {
     fn odds(&self, message: &Message<'_>, group: &Name) -> Odds {
-        let Self::Denied(permissions, import) = self else { return Odds::Possible };
+        let Self::Denied { permissions, import, has_count } = self else { return Odds::Possible };
         let renamed = import.as_ref().map(|import| import.rename(message.subject));
         let routed = match &renamed {
             Some(Some(renamed)) => renamed,
@@ -45,7 +52,7 @@ impl Limit {
         let odds = |subject: &[u8]| {
             if permissions.withholds(subject, Some(group.as_bytes())) {
                 Odds::Certain
-            } else if namespace::may_have_prefix(subject) {
+            } else if *has_count || namespace::may_have_prefix(subject) {
                 // Whether an alias is withheld depends on more than the deny list.
                 Odds::Possible
             } else {
@@ -58,9 +65,9 @@ impl Limit {
 
     /// What tells limits apart. With JWTs, each worker has permissions of its own, and a message
     /// would be checked once for each of them if equal deny lists did not count as one.
-    fn identity(&self) -> Option<(&[String], Option<*const StreamImport>)> {
-        let Self::Denied(permissions, import) = self else { return None };
-        Some((&permissions.rules().subscribe.deny, import.as_ref().map(Arc::as_ptr)))
+    fn identity(&self) -> Option<(&[String], Option<*const StreamImport>, bool)> {
+        let Self::Denied { permissions, import, has_count } = self else { return None };
+        Some((&permissions.rules().subscribe.deny, import.as_ref().map(Arc::as_ptr), *has_count))
     }
 }
 
@@ -161,7 +168,8 @@ mod tests {
 
     fn denying(subject: &str) -> Limit {
         let subscribe = Lists { allow: Vec::new(), deny: vec![subject.to_owned()] };
-        Limit::Denied(Arc::new(Permissions::new(Rules { subscribe, ..Rules::default() })), None)
+        let permissions = Arc::new(Permissions::new(Rules { subscribe, ..Rules::default() }));
+        Limit::Denied { permissions, import: None, has_count: false }
     }
 
     #[test]
