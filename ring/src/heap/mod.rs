@@ -135,8 +135,6 @@ pub fn start_heap_thread() -> io::Result<()> {
     // Far above the interval, so that the new thread always comes first.
     (mimalloc.set_purge_delay)(60_000);
     let trim_periodically = || {
-        // mimalloc ignores a call from a thread that has never allocated.
-        drop(std::hint::black_box(Box::new(0_u8)));
         loop {
             thread::park_timeout(TRIM_INTERVAL);
             trim_heap(FreePages::All);

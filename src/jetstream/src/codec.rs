@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// Why a stream cannot load a part of its state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InvalidState {
-    #[error("malformed value: {0:?}")]
+    #[error("a value is truncated or malformed")]
     Value(#[from] postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>),
     #[error("invalid definition: {0}")]
     Definition(serde_json::Error),

@@ -255,8 +255,6 @@ fn put(key: &[u8], value: &impl Serialize) -> Edit {
 
 fn parse<T: DeserializeOwned + Default>(image: &Image, key: &[u8]) -> Result<T> {
     let value = image.fields.get(key).map(|bytes| postcard::from_bytes(bytes)).transpose();
-    let value = value.map_err(|error| {
-        Error::corruption(Path::new("manifest"), 0, format!("malformed field: {error:?}"))
-    });
-    Ok(value?.unwrap_or_default())
+    let corruption = |_| Error::corruption(Path::new("manifest"), 0, "malformed field");
+    Ok(value.map_err(corruption)?.unwrap_or_default())
 }
