@@ -84,7 +84,7 @@ fn accounts_can_be_added_while_shards_are_busy() {
         Broker::with_config(ringmesh_test_support::Kind::Ringmesh { shards: 8 }, &config(1));
     let mut clients: Vec<_> = (0..8).map(|_| broker.login("a0", "p")).collect();
     for accounts in 2..40 {
-        clients.iter_mut().for_each(|client| client.send("SUB s 1\r\nUNSUB 1\r\n".repeat(200)));
+        clients.iter_mut().for_each(|client| client.send("SUB s q 1\r\nUNSUB 1\r\n".repeat(200)));
         broker.reload(&config(accounts));
         clients.iter_mut().for_each(ringmesh_test_support::Client::flush);
     }

@@ -1,7 +1,8 @@
 //! The path of a message from its subject to its recipients' queues.
 //!
 //! Each shard has its own [`Router`](router::Router), [`LinkTable`](outbound::LinkTable) and
-//! [`Mailboxes`](mailbox::Mailboxes), so matching and fan-out take no locks.
+//! [`Mailboxes`](mailbox::Mailboxes), and all read one [`InterestIndex`](sublist::InterestIndex),
+//! so matching and fan-out take no locks.
 //!
 //! For example, a client of shard 0 publishes to `orders.new`. The router of shard 0 matches the
 //! subject, and finds a subscriber of its own and the interest of shard 1. The router appends a

@@ -323,6 +323,7 @@ impl Engine {
                 self.flow.budget.spend_change();
                 self.subscriptions().on_shard_interest(from, side, &key, weight);
             }
+            ShardMessage::NewInterest(key) => self.routing.router.note_new_interest(key),
             ShardMessage::PeerInterest { side, key, change } => {
                 self.flow.budget.spend_change();
                 self.subscriptions().on_peer_interest(from, &side, &key, change);

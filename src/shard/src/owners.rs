@@ -237,7 +237,11 @@ impl Routing {
     pub(crate) fn new(cx: &mut Context) -> Self {
         let options = &cx.options;
         let marks = ringmesh_conn::watermarks::marks(&options.outbound);
-        let mut router = Router::new(marks, Arc::clone(&options.accounts), cx.seed);
+        let index = &cx.shared.interest;
+        let mut router = Router::new(marks, Arc::clone(&options.accounts), index.seed(cx.seed));
+        if let Ok(shards @ 2..) = u16::try_from(cx.mail.shards()) {
+            router.join(Arc::clone(index), cx.mail.shard, shards);
+        }
         router.seed_choices(cx.secrets.number());
         options.apply_to(&mut router);
         router.set_cached(options.sublist_cache);

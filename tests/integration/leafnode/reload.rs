@@ -1,7 +1,7 @@
 //! Remotes that a reload adds, changes and removes, and leaf nodes that a hub's reload closes.
 
 use ringmesh_test_support::{
-    Broker, Client, Cluster, Kind, Listener, await_interest, eventually, on_each_kind,
+    Broker, Client, Kind, Layout, Listener, Plan, await_interest, eventually, on_each_kind,
 };
 
 on_each_kind! {
@@ -149,7 +149,13 @@ fn a_hub_says_why_a_reload_closes_a_leaf_node() {
 /// The interest table of leaf nodes is built at that reload, and must count each subscriber once.
 #[test]
 fn the_first_remote_learns_all_earlier_interest() {
-    let (hub, mut cluster) = (hub(), Cluster::new(2, ""));
+    for shards in [1, 3] {
+        learn_the_interest_of_a_cluster(Kind::Ringmesh { shards });
+    }
+}
+
+fn learn_the_interest_of_a_cluster(kind: Kind) {
+    let (hub, mut cluster) = (hub(), Plan::new(&Layout(vec![kind; 2])).start());
     let mut clients = [cluster.client(0), cluster.client(0), cluster.client(1)];
     let sids = clients.each_mut().map(|client| client.subscribe("early"));
     let [first, _, routed] = &mut clients;
@@ -164,7 +170,30 @@ fn the_first_remote_learns_all_earlier_interest() {
         client.unsubscribe(sid);
     }
     eventually("the interest ends", || above.has_no_responders("early"));
-    assert!(!hub.monitor("/leafz?subs=1").to_string().contains("$SYS.REQ.USER.INFO"));
+    let announced = || hub.monitor("/leafz?subs=1").to_string();
+    eventually("it is withdrawn", || !announced().contains("early"));
+    assert!(!announced().contains("$SYS.REQ.USER.INFO"));
+}
+
+/// Until that reload, the shards of a lone server have told each other nothing.
+#[test]
+fn the_first_remote_learns_the_interest_of_every_shard() {
+    let (hub, leaf) = (hub(), Broker::with_config(Kind::Ringmesh { shards: 3 }, ""));
+    let mut clients: Vec<_> = (0..6).map(|_| leaf.client()).collect();
+    let subscribe = |(at, client): (usize, &mut Client)| {
+        let sids = [client.subscribe(&format!("early.{at}")), client.subscribe("early.all")];
+        client.flush();
+        sids
+    };
+    let sids: Vec<_> = clients.iter_mut().enumerate().map(subscribe).collect();
+    leaf.reload(&remotes(&hub, ""));
+    let announced = || hub.monitor("/leafz?subs=1").to_string().matches("early.").count();
+    eventually("all subjects", || announced() == 7);
+    for (at, (client, sids)) in clients.iter_mut().zip(sids).enumerate() {
+        sids.into_iter().for_each(|sid| client.unsubscribe(sid));
+        client.flush();
+        eventually("one subject fewer", || announced() == if at < 5 { 6 - at } else { 0 });
+    }
 }
 
 #[test]

@@ -40,7 +40,8 @@ fn light_traffic_wakes_no_other_thread() {
     let before = scenario.server.counters();
     for sent in 1..=40 {
         scenario.publish(0, "a", 100);
-        scenario.clients[0].subscribe(&mut scenario.history, &format!("b.{sent}"), None, 0, None);
+        let subject = format!("b.{sent}");
+        scenario.clients[0].subscribe(&mut scenario.history, &subject, Some("q"), 0, None);
         scenario.clients[0].ping(&mut scenario.history);
         run_first_thread(&mut scenario);
         assert!(scenario.clients[0].is_flushed());
@@ -49,6 +50,22 @@ fn light_traffic_wakes_no_other_thread() {
     let after = scenario.server.counters();
     assert_eq!(after.doorbells, before.doorbells);
     assert!(after.inline_turns >= before.inline_turns + 40 * 8);
+    scenario.server.end();
+}
+
+#[test]
+fn a_plain_subscription_gives_other_shards_no_turn() {
+    let (mut scenario, _) = asleep(&shards(8), 3);
+    let wakeups = |scenario: &mut Scenario| {
+        let reports = scenario.server.reports();
+        let inline = reports[1..].iter().map(|report| report.counters.inline_turns);
+        reports[0].counters.doorbells + inline.sum::<u64>()
+    };
+    let before = wakeups(&mut scenario);
+    let subs: Vec<_> = (0..40).map(|at| scenario.subscribe(0, &format!("b.*.{at}"))).collect();
+    assert_eq!(wakeups(&mut scenario), before);
+    scenario.publish(2, "b.c.39", 100);
+    scenario.wait("the delivery", |scenario| scenario.got(subs[39]) == 1);
     scenario.server.end();
 }
 

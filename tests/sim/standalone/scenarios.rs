@@ -182,7 +182,7 @@ fn mailbox_backlog_carries_over_to_the_next_turn() {
     let began = scenario.server.sim.world().now();
     for number in 0..3_000 {
         let filter = format!("s.{number}");
-        scenario.clients[0].subscribe(&mut scenario.history, &filter, None, 0, None);
+        scenario.clients[0].subscribe(&mut scenario.history, &filter, Some("q"), 0, None);
     }
     scenario.flush(0);
     let spent = scenario.server.sim.world().now() - began;
@@ -198,7 +198,7 @@ fn deferred_mailbox_messages_wake_the_receiver() {
     let mut scenario = Scenario::new(&Config { shards: 2, ..Config::default() }, 1);
     for number in 0..1_100 {
         let filter = format!("s.{number}");
-        scenario.clients[0].subscribe(&mut scenario.history, &filter, None, 0, None);
+        scenario.clients[0].subscribe(&mut scenario.history, &filter, Some("q"), 0, None);
     }
     scenario.clients[0].ping(&mut scenario.history);
     // Overfill the mailbox, drain it, then post the remainder.
@@ -217,7 +217,7 @@ fn a_barrier_of_the_control_thread_waits_for_a_long_mailbox() {
     // Shard 1 needs several turns for these changes of interest, and the message is behind them.
     for number in 0..900 {
         let filter = format!("s.{number}");
-        scenario.clients[0].subscribe(&mut scenario.history, &filter, None, 0, None);
+        scenario.clients[0].subscribe(&mut scenario.history, &filter, Some("q"), 0, None);
     }
     scenario.publish(0, "last", 16);
     scenario.turn_only(0, 20);

@@ -264,7 +264,7 @@ fn mailbox_limit_counts_each_message_of_a_run_and_draining_resumes_the_publisher
 fn subscription_churn_is_paused_before_it_fills_a_mailbox() {
     let mut bench = Bench::new(2, 5);
     [1, 4].into_iter().for_each(|at| drop(bench.send(at, "SUB news 1\r\n")));
-    let churn = format!("SUB {} 1\r\nUNSUB 1\r\n", "s".repeat(400)).repeat(5_000);
+    let churn = format!("SUB {} q 1\r\nUNSUB 1\r\n", "s".repeat(400)).repeat(5_000);
     bench.peers[0].send(format!("{churn}PING\r\n").as_bytes());
     bench.turn_only(0, 1_000);
     assert!(bench.peers[0].unsent() > 0, "the mailbox took everything");
@@ -306,7 +306,7 @@ fn long_logins_that_wait_for_their_turn_are_bounded() {
 #[test]
 fn paused_connections_resume_in_rotation() {
     let mut bench = Bench::new(2, 3);
-    let churn = |pairs| format!("{}PUB done 0\r\n\r\n", "SUB s 1\r\nUNSUB 1\r\n".repeat(pairs));
+    let churn = |pairs| format!("{}PUB done 0\r\n\r\n", "SUB s q 1\r\nUNSUB 1\r\n".repeat(pairs));
     bench.send(1, "SUB done 1\r\n");
     bench.server.run_for(LULL);
     bench.peers[0].send(churn(10_000).as_bytes());

@@ -70,6 +70,11 @@ impl Unbound {
             .copied()
     }
 
+    pub(crate) fn subjects(&self) -> impl Iterator<Item = (AccountId, &[u8])> {
+        let accounts = self.0.iter();
+        accounts.flat_map(|(account, known)| known.keys().map(|subject| (*account, &**subject)))
+    }
+
     pub(crate) fn all(&self) -> impl Iterator<Item = Slots> {
         self.0.values().flat_map(BTreeMap::values).flatten().copied()
     }

@@ -574,6 +574,11 @@ impl JetStream {
         self.ctx.streams.core.unbound.on_subject(account, subject).next().is_some()
     }
 
+    /// The subjects for which push consumers wait for a subscriber.
+    pub fn awaited_interest(&self) -> impl Iterator<Item = (AccountId, &[u8])> {
+        self.ctx.streams.core.unbound.subjects()
+    }
+
     /// Responds with error 429 to a message that was not queued. Its body is not read.
     pub fn reject(&mut self, mut message: Delivered, bus: &mut dyn MessageBus) {
         // A request that another shard or server has forwarded is refused like any API request.

@@ -3,12 +3,12 @@
 //! The interest of this shard's routes, leaf nodes and gateways is stored as one `Subscription` per
 //! `Owner`, account, filter and queue group.
 //!
-//! The interest of other shards is stored differently, because every shard has a copy of it: with 8
-//! shards, 100,000 subjects would become 700,000 further subscriptions. Each account's `Sublist`
-//! keeps that interest in compact entries, which this file calls *shared*. To route a message we
-//! need to know only an entry's owner. So each such owner has a single subscription per account,
-//! its *proxy*. The proxy is in no sublist, but a match reports the proxy's id for every entry of
-//! that owner.
+//! Most interest of other shards is [`indexed`](super::indexed). Of the rest, every shard has a
+//! copy: with 8 shards, 100,000 subjects would become 700,000 further subscriptions. So each
+//! account's `Sublist` keeps it in compact entries, which this file calls *shared*. To route a
+//! message we need to know only an entry's owner. So each such owner has a single subscription per
+//! account, its *proxy*. The proxy is in no sublist, but a match reports the proxy's id for every
+//! entry of that owner.
 
 use std::sync::Arc;
 
@@ -143,6 +143,20 @@ impl WeightedInterest {
 }
 
 impl Subscription {
+    /// A subscription that stands for the interest of `owner`.
+    pub(super) fn proxy(owner: Owner, account: AccountId) -> Self {
+        Self {
+            owner,
+            account,
+            weight: 0,
+            sid: Box::default(),
+            subject: FilterBuf::new(">").expect("it is a valid filter"),
+            queue: None,
+            max: 0,
+            delivered: 0,
+        }
+    }
+
     /// The subscription's account, subject and queue group.
     #[must_use]
     pub fn key(&self) -> InterestKey<'_> {
@@ -198,6 +212,13 @@ impl Router {
             if let Some(subscription) = self.subscriptions.get(id.index()) {
                 visit(subscription.account, &subscription.subject);
             }
+        }
+    }
+
+    /// Records new interest of another shard, for [`take_new_interest`](Self::take_new_interest).
+    pub fn note_new_interest(&mut self, key: SharedKey) {
+        if let Some(added) = &mut self.new_interest {
+            added.shared.push(key);
         }
     }
 
@@ -266,16 +287,7 @@ impl Router {
     ) -> (u32, u32) {
         let InterestKey { account, subject, queue } = key.as_key();
         let proxy = self.proxies.entry((owner, account)).or_insert_with(|| {
-            let index = self.subscriptions.insert(Subscription {
-                owner,
-                account,
-                weight: 0,
-                sid: Box::default(),
-                subject: FilterBuf::new(">").expect("it is a valid filter"),
-                queue: None,
-                max: 0,
-                delivered: 0,
-            });
+            let index = self.subscriptions.insert(Subscription::proxy(owner, account));
             Proxy { id: SubscriptionId::at(index), entries: 0 }
         });
         let sublist = &mut self.sublists[account];
@@ -289,11 +301,8 @@ impl Router {
         if let Some(entry) = removed {
             self.balancer.remove(MemberKey::Shared(account, entry));
         }
-        if let Some(added) = &mut self.new_interest
-            && before == 0
-            && after > 0
-        {
-            added.shared.push(key.share());
+        if before == 0 && after > 0 {
+            self.note_new_interest(key.share());
         }
         (before, after)
     }
@@ -368,7 +377,8 @@ impl Router {
         ids.map(|id| &self.subscriptions[id.index()])
     }
 
-    /// All interest, local and remote, with its owner and its weight.
+    /// All interest, local and remote, with its owner and its weight, except what is only in the
+    /// index.
     pub fn all_interest(&self) -> impl Iterator<Item = (Owner, InterestKey<'_>, u32)> {
         // A subscription of weight 0 is a proxy, whose entries are listed below.
         let stored = self.subscriptions.iter().filter(|(_, subscription)| subscription.weight > 0);
@@ -382,7 +392,8 @@ impl Router {
     /// The number of remote subscriptions, including proxies.
     #[must_use]
     pub fn remote_len(&self) -> usize {
-        self.remote_indexes.values().map(SlotIndex::len).sum::<usize>() + self.proxies.len()
+        let proxies = self.proxies.len() + self.index_proxies;
+        self.remote_indexes.values().map(SlotIndex::len).sum::<usize>() + proxies
     }
 }
 

@@ -24,6 +24,7 @@ mod departures;
 mod directory;
 pub mod fence;
 mod forward;
+mod indexed;
 mod interest;
 mod internal;
 mod limited;
@@ -487,6 +488,8 @@ pub struct Router {
     hasher: FixedState,
     /// The subscriptions that stand for the interest of other shards.
     proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
+    /// How many subscriptions stand for the shards of the index, in all accounts.
+    index_proxies: usize,
     /// The subscriptions that stand, in an exporting account, for the subscribers of the accounts
     /// that import its streams.
     shadows: shadows::Shadows,
@@ -558,6 +561,7 @@ impl Router {
             remote_indexes: BTreeMap::new(),
             hasher: FixedState::with_seed(seed),
             proxies: HashMap::with_hasher(FixedState::with_seed(seed)),
+            index_proxies: 0,
             shadows: shadows::Shadows::default(),
             marks,
             route_marks: marks,
@@ -657,7 +661,7 @@ impl Router {
     /// cached at an earlier generation are stale.
     #[must_use]
     pub fn generation(&self, account: AccountId) -> u64 {
-        self.sublists[account].generation()
+        self.sublists.generation(account)
     }
 
     /// Invalidates an account's cached matches.
@@ -701,8 +705,10 @@ impl Router {
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool {
-        let sublist = &self.sublists[account];
-        queue.map_or_else(|| sublist.has_filter(subject), |name| sublist.has_group(subject, name))
+        match queue {
+            None => self.sublists.has_filter(account, subject),
+            Some(name) => self.sublists[account].has_group(subject, name),
+        }
     }
 
     /// Sublist statistics, ordered by account id.

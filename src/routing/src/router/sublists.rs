@@ -10,13 +10,14 @@
 //! recipients of a subject compares generations to see whether they are still valid.
 
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_auth::account::Accounts;
-use ringmesh_base::ids::AccountId;
+use ringmesh_base::ids::{AccountId, ShardId};
 use ringmesh_ring::Time;
 
-use crate::sublist::{Sublist, SublistStats};
+use crate::sublist::{InterestIndex, ShardIndex, Sublist, SublistStats};
 
 /// How often the caches are aged and unused sublists are freed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -30,6 +31,8 @@ pub(super) struct Sublists {
     empty: Sublist,
     /// The counters of the freed sublists, without which the totals would fall.
     freed: SublistStats,
+    /// `None` on a server with one shard.
+    index: Option<ShardIndex>,
     seed: u64,
     swept_at: Time,
 }
@@ -40,9 +43,35 @@ impl Sublists {
             by_account: Vec::new(),
             empty: Sublist::new(seed),
             freed: SublistStats::default(),
+            index: None,
             seed,
             swept_at: Time::ZERO,
         }
+    }
+
+    /// Makes all sublists search the index too.
+    pub(super) fn join(&mut self, index: Arc<InterestIndex>, shard: ShardId) {
+        let index = self.index.insert(ShardIndex::new(index, shard, self.seed));
+        for (account, sublist) in (0..).map(AccountId).zip(&mut self.by_account) {
+            sublist.iter_mut().for_each(|sublist| sublist.join(index, account));
+        }
+    }
+
+    #[inline]
+    pub(super) const fn shared(&self) -> Option<&ShardIndex> {
+        self.index.as_ref()
+    }
+
+    /// A counter that changes with the account's subscriptions, on any shard.
+    #[inline]
+    pub(super) fn generation(&self, account: AccountId) -> u64 {
+        self[account].generation() + self.shared().map_or(0, |index| index.version(account))
+    }
+
+    /// Whether any shard has a plain subscription with exactly this filter.
+    pub(super) fn has_filter(&self, account: AccountId, filter: &[u8]) -> bool {
+        self[account].has_filter(filter)
+            || self.shared().is_some_and(|index| index.contains(account, filter))
     }
 
     /// Applies a new set of accounts, or a new cache setting.
@@ -89,7 +118,7 @@ impl Sublists {
     #[inline]
     pub(super) fn take(&mut self, account: AccountId) -> Box<Sublist> {
         let sublist = self.by_account[account.index()].take();
-        sublist.unwrap_or_else(|| uncached(self.seed, &self.empty))
+        sublist.unwrap_or_else(|| uncached(self.seed, &self.empty, self.shared(), account))
     }
 
     #[inline]
@@ -128,15 +157,24 @@ impl Index<AccountId> for Sublists {
 impl IndexMut<AccountId> for Sublists {
     #[inline]
     fn index_mut(&mut self, account: AccountId) -> &mut Sublist {
-        self.by_account[account.index()].get_or_insert_with(|| uncached(self.seed, &self.empty))
+        self.by_account[account.index()]
+            .get_or_insert_with(|| uncached(self.seed, &self.empty, self.index.as_ref(), account))
     }
 }
 
 /// A sublist that takes the place of `empty`.
 #[cold]
-fn uncached(seed: u64, empty: &Sublist) -> Box<Sublist> {
+fn uncached(
+    seed: u64,
+    empty: &Sublist,
+    index: Option<&ShardIndex>,
+    account: AccountId,
+) -> Box<Sublist> {
     let mut sublist = Sublist::with_generation(seed, empty.generation());
     sublist.set_cached(false);
+    if let Some(index) = index {
+        sublist.join(index, account);
+    }
     Box::new(sublist)
 }
 

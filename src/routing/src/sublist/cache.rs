@@ -114,12 +114,20 @@ impl Publishers {
 }
 
 impl Cache {
-    /// Looks up a subject, and records a ghost entry on a first miss.
-    pub(super) fn probe(&mut self, hash: u64, subject: &[u8]) -> Probe {
-        if self.sets.is_empty() {
+    pub(super) const fn is_allocated(&self) -> bool {
+        !self.sets.is_empty()
+    }
+
+    pub(super) fn allocate_sets(&mut self) {
+        if !self.is_allocated() {
             self.sets = vec![Set::default(); SETS].into_boxed_slice();
             self.generations = vec![1; CLASSES.into()].into_boxed_slice();
         }
+    }
+
+    /// Looks up a subject, and records a ghost entry on a first miss.
+    pub(super) fn probe(&mut self, hash: u64, subject: &[u8]) -> Probe {
+        self.allocate_sets();
         let tag = tag(hash);
         let set = &mut self.sets[set_index(hash)];
         for way in 0..WAYS {
@@ -170,6 +178,11 @@ impl Cache {
 
     pub(super) fn invalidate_all(&mut self) {
         self.generations.iter_mut().for_each(|generation| *generation += 1);
+    }
+
+    /// Whether no slot has been used in this period.
+    pub(super) fn is_unused(&self) -> bool {
+        self.slots.iter().all(|slot| slot.used_in != self.period)
     }
 
     /// Starts a new period. Slots that were not used in the period that has just ended become idle.
@@ -342,7 +355,7 @@ const PUBLISHERS: usize = 4;
 const SETS: usize = 2048;
 const SETS_MASK: u64 = 0x7ff;
 
-/// The heap memory of all slots together. The slots themselves take 1.25 MiB more at most.
+/// The heap memory of all slots together. The slots themselves take 1.5 MiB more at most.
 const BYTES_MAX: usize = 8 << 20;
 
 /// Larger results are not cached: delivery costs far more than matching them.
@@ -352,4 +365,4 @@ const MEMBERS_MAX: usize = 32 << 10;
 const SUBJECT_MAX: usize = 1024;
 
 const _: () = assert!(SETS_MASK == SETS as u64 - 1 && SETS * WAYS <= 1 << 16);
-const _: () = assert!(size_of::<Slot>() * SETS * WAYS <= 5 << 18);
+const _: () = assert!(size_of::<Slot>() * SETS * WAYS <= 6 << 18);

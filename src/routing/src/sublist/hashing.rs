@@ -14,6 +14,7 @@ use foldhash::quality::FoldHasher;
 use super::cache::Class;
 
 /// Makes all hashes of one table from one seed.
+#[derive(Clone)]
 pub(super) struct Hashing {
     seed: u64,
     shared: SharedSeed,
@@ -58,7 +59,7 @@ impl fmt::Debug for Hashing {
 }
 
 /// The hash of the leading tokens of a filter.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Prefix(u64);
 
 impl Prefix {
@@ -68,6 +69,8 @@ impl Prefix {
     pub(super) const ANY_ONE: u64 = 1;
     /// The hash of the token `>`.
     pub(super) const ANY_REST: u64 = 2;
+    /// Follows the last token, where a whole filter must differ from a prefix.
+    pub(super) const END: u64 = 3;
 
     /// This prefix, followed by the token with that hash.
     pub(super) const fn with(self, token: u64) -> Self {

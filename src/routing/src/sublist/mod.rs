@@ -8,16 +8,18 @@
 //! The sublist stores only subscription [ids](SubscriptionId), each as a `Member`. The caller maps
 //! the ids to clients, shards and servers.
 //!
-//! The interest of other shards is not in the trie, but in a more compact table (`shared`) whose
-//! entries have no ids of their own. A match reports such an entry with the id of its owner's
-//! proxy.
+//! The interest of other shards is not in the trie, but in the server's `index` or in a compact
+//! table (`shared`). Their entries have no ids of their own. A match reports such an entry with the
+//! id of its owner's proxy.
 //!
 //! Invariant: an insertion, removal or weight change invalidates every cached result that its
-//! filter matches.
+//! filter matches. The index cannot do that, so a cached result is confirmed if the index has
+//! changed.
 
 mod cache;
 mod groups;
 mod hashing;
+mod index;
 mod members;
 mod shared;
 mod subscription;
@@ -29,14 +31,17 @@ mod weighted;
 pub use cache::Publishers;
 pub use groups::Groups;
 pub(crate) use groups::{Chosen, Eligible};
+pub use index::InterestIndex;
+pub(crate) use index::ShardIndex;
 pub use subscription::{Importer, OwnedKey, Owner, SharedKey, Subscription};
 
-use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
 use ringmesh_base::subject::{self, Filter, Name, SharedName};
 use ringmesh_base::work;
 
 use cache::{Cache, Probe};
 use hashing::Hashing;
+use index::{Found, Reader};
 use trie::{Trie, Walk};
 
 /// A subscription as stored in a sublist.
@@ -67,8 +72,10 @@ pub struct Matches {
     permitted: Option<u32>,
     /// Queue groups. One member of each receives the message.
     pub queues: Vec<QueueMatch>,
-    /// The cost of the match in [`work`] units; zero for a cached result.
+    /// The cost of the match in [`work`] units; zero for a cached result that needed no check.
     pub work: u64,
+    /// The part of `plain` that comes from the index.
+    indexed: Found,
     /// Emptied lists, kept for their capacity.
     spare: Vec<QueueLists>,
 }
@@ -136,6 +143,8 @@ pub struct Sublist {
     hashing: Hashing,
     trie: Trie,
     groups: Groups,
+    /// `None` on a server with one shard.
+    index: Option<Reader>,
     cache: Cache,
     /// The cache slot found by the last call of `publishers`.
     publishers_of: Option<usize>,
@@ -164,6 +173,7 @@ impl Sublist {
             hashing: Hashing::new(seed),
             trie: Trie::new(),
             groups: Groups::default(),
+            index: None,
             cache: Cache::default(),
             publishers_of: None,
             latest: None,
@@ -173,6 +183,11 @@ impl Sublist {
             stats: SublistStats::default(),
             is_cached: true,
         }
+    }
+
+    /// Makes searches include the interest that other shards have in `account`.
+    pub(crate) fn join(&mut self, index: &ShardIndex, account: AccountId) {
+        self.index = Some(Reader::new(index.clone(), account));
     }
 
     /// Adds a plain or queue subscription under `filter`, or updates the weight of an existing one.
@@ -296,28 +311,43 @@ impl Sublist {
         // the same subject.
         let known = self.publishers_of.take().or(self.latest);
         self.latest = None;
-        if self.is_empty() {
-            self.found.clear();
-            return (&self.found, &mut self.groups);
-        }
-        if !self.is_cached {
+        // A server may have thousands of accounts without a subscriber, which get no cache.
+        if !self.is_cached || (self.is_empty() && !self.cache.is_allocated()) {
             self.compute(subject);
-            return (&self.found, &mut self.groups);
+            if !self.is_cached || self.found.is_empty() {
+                return (&self.found, &mut self.groups);
+            }
         }
         if let Some(slot) = known
             && self.cache.is_hit(slot, subject)
+            && self.is_current(slot, subject)
         {
             return self.hit(slot);
         }
         self.look_up(subject)
     }
 
+    /// Whether the index still agrees with a cached result.
+    #[inline]
+    fn is_current(&mut self, slot: usize, subject: &[u8]) -> bool {
+        let Some(index) = &mut self.index else { return true };
+        let matches = self.cache.matches(slot);
+        let (is_current, lookups) = if index.is_current(&matches.indexed) {
+            (true, 0)
+        } else {
+            index.confirm(&mut matches.indexed, subject, &mut self.walk)
+        };
+        matches.work = lookups * work::NODE;
+        is_current
+    }
+
     fn look_up(&mut self, subject: &[u8]) -> (&Matches, &mut Groups) {
         let hash = self.hashing.bytes(subject);
-        let probe = self.cache.probe(hash, subject);
-        if let Probe::Hit(slot) = probe {
-            return self.hit(slot);
-        }
+        let probe = match self.cache.probe(hash, subject) {
+            Probe::Hit(slot) if self.is_current(slot, subject) => return self.hit(slot),
+            Probe::Hit(slot) => Probe::Stale(slot),
+            miss => miss,
+        };
         self.compute(subject);
         self.cache.store(probe, (hash, subject), || self.hashing.class(subject), &self.found);
         (&self.found, &mut self.groups)
@@ -335,16 +365,10 @@ impl Sublist {
         if !self.is_cached {
             return None;
         }
-        let hash = self.hashing.bytes(subject);
-        self.publishers_of = self.cache.find(hash, subject);
-        if self.publishers_of.is_none() && self.is_empty() {
-            // An account may have publishers but no subscriptions on this shard. `search` then
-            // bypasses the cache, so the subject would never get a slot in which to cache its
-            // publishers. Offer the subject to the cache here, with an empty result.
-            self.found.clear();
-            let probe = self.cache.probe(hash, subject);
-            self.cache.store(probe, (hash, subject), || self.hashing.class(subject), &self.found);
-        }
+        // An account may have publishers but no subscriptions. `search` would then bypass a missing
+        // cache, and the subject would never get a slot in which to cache its publishers.
+        self.cache.allocate_sets();
+        self.publishers_of = self.cache.find(self.hashing.bytes(subject), subject);
         self.publishers_of.map(|slot| self.cache.publishers(slot))
     }
 
@@ -369,6 +393,9 @@ impl Sublist {
 
     /// Lets new subjects take over the cache slots that have not been used since the previous call.
     pub(crate) fn age_cache(&mut self) {
+        if self.is_empty() && self.cache.is_unused() {
+            self.free_cache();
+        }
         self.cache.begin_period();
     }
 
@@ -457,16 +484,22 @@ impl Sublist {
             self.groups = Groups::default();
             self.walk = Walk::default();
             self.found = Matches::default();
-            self.free_cache();
+            // Other shards may still have subscribers. Then `age_cache` decides.
+            if self.index.is_none() {
+                self.free_cache();
+            }
         }
     }
 
     fn compute(&mut self, subject: &[u8]) {
-        let Self { hashing, trie, groups, walk, found, stats, .. } = self;
+        self.found.clear();
+        if self.is_empty() && self.index.is_none() {
+            return;
+        }
+        let Self { hashing, trie, groups, index, walk, found, stats, .. } = self;
         // A queue group can match under several filters. `groups` recognizes a group that this
         // search has already found by a stamp, and `num_matches` differs for every search.
         let stamp = stats.num_matches;
-        found.clear();
         walk.run(trie, hashing, subject, |node| {
             found.plain.extend_from_slice(node.plain.as_slice());
             groups.collect(node.first_group, stamp, found);
@@ -482,6 +515,12 @@ impl Sublist {
                     }
                 });
             groups.shared = Some(shared);
+        }
+        if let Some(index) = index {
+            let (indexed, lookups) = index.search(subject, walk);
+            found.plain.extend(indexed.members());
+            found.indexed = indexed;
+            visited += lookups;
         }
         found.work = visited * work::NODE + found.len() as u64 * work::MEMBER;
     }
@@ -553,6 +592,7 @@ impl Matches {
 
     fn copy_from(&mut self, other: &Self) {
         self.clear();
+        self.indexed = other.indexed;
         self.plain.extend_from_slice(&other.plain);
         for queue in &other.queues {
             let index = self.open_queue(&queue.name);
@@ -605,6 +645,10 @@ impl SublistStats {
         self.max_fanout = self.max_fanout.max(other.max_fanout);
         self.total_fanout += other.total_fanout;
     }
+}
+
+fn tokens(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
+    filter.split(|&byte| byte == b'.')
 }
 
 /// Larger queue groups are not checked in advance, since only one member receives each message.

@@ -1,9 +1,10 @@
-//! A compact table of the filters for which other shards have subscribers.
+//! A compact table of the other shards' interest that is not in the `index`: queue groups, and the
+//! filters of leaf nodes and gateways.
 //!
 //! An entry belongs to an *owner*, such as the clients of shard 2 or the routes of shard 3. It
 //! names that owner by the id of its proxy.
 //!
-//! Every shard must know the interest of all others, so the size of an entry is multiplied by the
+//! Every shard has its own copy of this interest, so the size of an entry is multiplied by the
 //! number of shards. An entry here takes about 40 bytes, however long its filter is: the entry
 //! points to a [`SharedKey`] that all shards have in common, and there is no node for each token.
 //!
@@ -33,7 +34,7 @@ use slab::Slab;
 
 use super::hashing::{self, Hashing, NIL, Prefix, slot};
 use super::trie::{Walk, matches};
-use super::{Member, SharedKey};
+use super::{Member, SharedKey, tokens};
 
 /// The interest of other shards in one account.
 #[derive(Debug, Default)]
@@ -289,10 +290,6 @@ fn entry_hash(
 ) -> u32 {
     let queue = queue.map_or(0, |name| hashing.bytes(name).rotate_left(32));
     hashing::owned(slot(proxy.index()), hashing.bytes(filter) ^ queue)
-}
-
-fn tokens(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
-    filter.split(|&byte| byte == b'.')
 }
 
 fn is_wildcard(token: &[u8]) -> bool {

@@ -268,8 +268,7 @@ impl Walk {
         mut visit: impl FnMut(&Node),
     ) {
         self.visited = 0;
-        if !self.split(subject) {
-            self.spans.clear();
+        if !self.begin(subject) {
             return;
         }
         self.stack.clear();
@@ -319,14 +318,20 @@ impl Walk {
         Some(*span.hash.get_or_insert_with(|| hashing.bytes(token)))
     }
 
-    /// Tokenizes the subject. Returns `false` if a token is empty.
-    fn split(&mut self, subject: &[u8]) -> bool {
+    /// The number of tokens of the last walk's subject.
+    pub(super) const fn len(&self) -> usize {
+        self.spans.len()
+    }
+
+    /// Tokenizes the subject. Returns `false`, and keeps no token, if one is empty.
+    pub(super) fn begin(&mut self, subject: &[u8]) -> bool {
         self.spans.clear();
         let mut start = 0;
         loop {
             let rest = &subject[start..];
             let len = rest.iter().position(|&byte| byte == b'.').unwrap_or(rest.len());
             if len == 0 {
+                self.spans.clear();
                 return false;
             }
             let end = start + len;

@@ -30,6 +30,8 @@ use crate::{
 /// The counters and registries that all shards share.
 #[derive(Debug, Default)]
 pub struct Shared {
+    /// The plain interest of all shards.
+    pub(crate) interest: Arc<ringmesh_routing::sublist::InterestIndex>,
     /// The next connection id.
     pub next_cid: AtomicU64,
     /// Connections that count towards `max_connections`.

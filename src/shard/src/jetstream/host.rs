@@ -427,6 +427,9 @@ impl JetStreamDriver<'_> {
         let has_shrunk = limit < self.cx.options.max_pending_total;
         jetstream.set_queue_memory(has_shrunk.then(|| (used.load(Ordering::Relaxed), limit)));
         let result = act(&mut jetstream, self);
+        if self.routing.router.await_interest(jetstream.awaited_interest()) {
+            self.services.jetstream_host.schedule = Schedule::Busy;
+        }
         self.services.jetstream_host.jetstream = Some(jetstream);
         Some(result)
     }

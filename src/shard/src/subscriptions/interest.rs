@@ -14,9 +14,12 @@
 //!
 //! Each protocol filters and encodes what it sends; the tables are in [`ringmesh_conn::peer`].
 //!
-//! Every shard applies every change to its own tables, wherever it originates, and notifies its own
-//! connections. The tables of all shards therefore converge. A change that several tables may store
-//! is first turned into a [`SharedKey`], so that its subject is copied once per server.
+//! The plain interest of clients and routes goes into the index that all routers read. It is posted
+//! only if the server is configured for connections that the table above lists for it.
+//!
+//! Every shard applies each posted change to its own tables, and notifies its own connections. The
+//! tables of all shards therefore converge. A change that several tables may store is first turned
+//! into a [`SharedKey`], so that its subject is copied once per server.
 //!
 //! The tables count interest per subject and queue group. Each entry has two *parts*, `Own` and
 //! `Others`. The table `local` decides what routes are told. There, `Own` counts this shard's
@@ -24,6 +27,8 @@
 //! gateways are told, and `leafs` is the share of `total` that comes from leaf nodes. In these two,
 //! `Own` counts what is connected to this server, and `Others` what was learnt from routes or
 //! gateways.
+
+use std::sync::Arc;
 
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_base::subject::Name;
@@ -42,8 +47,9 @@ impl Subscriptions<'_> {
     /// Propagates an interest change of this shard's clients. Returns the shards that must have
     /// caught up with their mailboxes before the client gets its next PONG.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
-        let others = self.cx.mail.others();
-        // With one shard and no routes, only leaf nodes and gateways can need to know.
+        let others = self.index(Side::Clients, key, change);
+        // Without other shards to tell and without routes, only leaf nodes and gateways can need to
+        // know.
         if others.is_empty() && !self.cx.options.routes.enabled {
             self.update_total_interest(key, change, InterestSource::Clients);
             return ShardSet::NONE;
@@ -63,7 +69,7 @@ impl Subscriptions<'_> {
 
     /// Propagates an interest change of route peers.
     pub(crate) fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32) {
-        if change == 0 || self.cx.mail.others().is_empty() {
+        if change == 0 || self.index(Side::Routes, key, change).is_empty() {
             return self.update_total_interest(key, change, InterestSource::Routes(None));
         }
         let shared = key.share();
@@ -72,6 +78,25 @@ impl Subscriptions<'_> {
         if must_announce(&key, before.own, after.own) {
             self.post_interest(Side::Routes, &shared, after.own);
         }
+    }
+
+    /// Enters a change in the index, if it belongs there. Returns the shards that need it posted.
+    fn index(&mut self, side: Side, key: InterestKey<'_>, change: i32) -> ShardSet {
+        let Some(watchers) = self.routing.router.index_interest(side, key, change) else {
+            return self.cx.mail.others();
+        };
+        if !watchers.is_empty() {
+            let key = key.share();
+            self.flow.backpressure.note_interest();
+            self.cx.mail.post_all(watchers, || ShardMessage::NewInterest(Arc::clone(&key)));
+        }
+        let is_for_routes = side == Side::Clients && self.cx.options.routes.enabled;
+        if is_for_routes || self.has_total() { self.cx.mail.others() } else { ShardSet::NONE }
+    }
+
+    /// Whether the table `total` is maintained.
+    fn has_total(&self) -> bool {
+        self.routing.interest.retains_total || self.cx.options.has_leafs_or_gateways()
     }
 
     /// Sends the other shards the new weight of an interest: this shard's total count for `key`.
@@ -104,7 +129,12 @@ impl Subscriptions<'_> {
         // Outside queue groups, a shard reports only its first and its last subscriber, so the
         // weight means just yes or no.
         let now = if key.queue.is_some() { weight } else { weight.min(1) };
-        let (before, _) = self.routing.router.update_interest(owner, key, |_| now);
+        let router = &mut self.routing.router;
+        let before = if router.is_indexed(key.key()) {
+            1 - now
+        } else {
+            router.set_interest(owner, key, now)
+        };
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
         self.update_total_interest(key, change, source);
         if side == Side::Clients && self.cx.options.routes.enabled {
@@ -260,13 +290,28 @@ impl Subscriptions<'_> {
         if tables.retains_total || !self.cx.options.has_leafs_or_gateways() {
             return;
         }
-        for (owner, key, weight) in self.routing.router.all_interest() {
-            let part = match owner {
+        let router = &self.routing.router;
+        let mut unposted = Vec::new();
+        for (owner, key, weight) in router.all_interest() {
+            let (part, side, table) = match owner {
                 Owner::Internal(id) if tables.unannounced.contains(&id) => continue,
-                owner if owner.is_routed() => Part::Others,
-                _ => Part::Own,
+                owner if owner.is_routed() => (Part::Others, Side::Routes, &mut tables.routed),
+                _ => (Part::Own, Side::Clients, &mut tables.local),
             };
             tables.total.change(part, key, weight.cast_signed());
+            // The other shards have had no reason to hear of this interest so far.
+            let was_posted = side == Side::Clients && self.cx.options.routes.enabled;
+            if router.is_indexed(key) && !was_posted && !owner.is_leaf() {
+                let (before, _) = table.change(Part::Own, key, weight.cast_signed());
+                unposted.extend((before.own == 0).then(|| (side, key.share())));
+            }
+        }
+        // What the other shards have posted for the routes is not in the router.
+        for (key, sum) in tables.local.iter().filter(|(key, _)| router.is_indexed(*key)) {
+            tables.total.change(Part::Own, key, sum.others.cast_signed());
+        }
+        for (side, key) in unposted {
+            self.post_interest(side, &key, 1);
         }
         // Leaf nodes are also told of subjects without subscribers, such as imported services and
         // the sources of mappings.
@@ -292,9 +337,7 @@ impl Subscriptions<'_> {
         {
             self.on_fence_interest(key.account, group, change);
         }
-        if change == 0
-            || !(self.routing.interest.retains_total || self.cx.options.has_leafs_or_gateways())
-        {
+        if change == 0 || !self.has_total() {
             return;
         }
         let (part, from) = match source {
