@@ -35,6 +35,8 @@ pub struct Env<'a> {
     pub secrets: &'a mut Secrets,
     /// The other shards to which the connection has sent something since its last barrier.
     pub touched_shards: &'a mut ShardSet,
+    /// All other shards of the server.
+    pub other_shards: ShardSet,
     /// The output of the call.
     pub actions: &'a mut Vec<Action>,
 }

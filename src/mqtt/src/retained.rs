@@ -162,7 +162,10 @@ impl<'a> Request<'a> {
 
 impl Session {
     /// Queues a scan of the retained messages that match a new subscription.
-    pub(crate) fn scan_retained(&mut self, env: &Env<'_>, filter: &str, qos: Qos) {
+    pub(crate) fn scan_retained(&mut self, env: &mut Env<'_>, filter: &str, qos: Qos) {
+        // Another shard may have just routed a retained message past the new subscription. The scan
+        // starts after a barrier, or it could be at the stream before that message is.
+        *env.touched_shards |= env.other_shards;
         for subject in subjects(filter) {
             self.scans.push(RetainedScan {
                 filter: filter.into(),

@@ -203,7 +203,7 @@ impl Session {
         }
         let mut packet = Vec::new();
         suback(&mut packet, change.id, change.granted.as_deref());
-        // The packet waits until the server's other threads know of the changed subscriptions.
+        // The packet waits until the subscriptions are in effect on all shards.
         self.send_after_barrier(env, packet);
     }
 

@@ -131,6 +131,7 @@ impl Rig {
             link: Some(&mut self.link),
             secrets: &mut self.secrets,
             touched_shards: &mut self.touched_shards,
+            other_shards: ShardSet::NONE,
             actions: &mut actions,
         };
         let outcome = call(&mut self.session, &mut env);

@@ -50,8 +50,8 @@
 //! - A message from a route is not forwarded to other routes, and a message from another shard is
 //!   not forwarded to further shards. The exception is a queue group message whose member has left:
 //!   it is sent on to another member.
-//! - Everything that one shard sends to another shares one queue, so a message never overtakes an
-//!   earlier change of interest.
+//! - Everything that one shard sends to another shares one queue, and the index changes at once.
+//!   So a message never overtakes earlier interest.
 //! - Hash tables and the choice of queue group members are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]

@@ -324,6 +324,10 @@ impl Engine {
                 self.subscriptions().on_shard_interest(from, side, &key, weight);
             }
             ShardMessage::NewInterest(key) => self.routing.router.note_new_interest(key),
+            ShardMessage::IndexChange(deferred) => {
+                self.flow.budget.spend_change();
+                self.subscriptions().on_index_change(from, deferred);
+            }
             ShardMessage::PeerInterest { side, key, change } => {
                 self.flow.budget.spend_change();
                 self.subscriptions().on_peer_interest(from, &side, &key, change);

@@ -213,6 +213,8 @@ pub(crate) struct Routing {
     pub(crate) router: Router,
     /// The interest that other shards and servers are told about.
     pub(crate) interest: InterestTables,
+    /// Whether the other shards have read the interest that was posted to them.
+    pub(crate) unread: crate::subscriptions::indexing::Unread,
     /// The number of subscriptions that the server itself holds, for example for JetStream.
     pub(crate) internal_subscriptions: usize,
     /// The control plane's subscriptions that only this shard's publishers can reach.
@@ -248,6 +250,7 @@ impl Routing {
         Self {
             router,
             interest: InterestTables::new(cx.seed),
+            unread: crate::subscriptions::indexing::Unread::default(),
             internal_subscriptions: 0,
             shard_scoped: BTreeMap::new(),
             own_fences: OwnFences::default(),

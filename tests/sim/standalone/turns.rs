@@ -320,3 +320,20 @@ fn paused_connections_resume_in_rotation() {
     assert_eq!(bench.peers[1].take(), b"MSG done 1 0\r\n\r\n");
     bench.server.end();
 }
+
+/// The new filter is too long for the index, and waits in the mailbox behind queue subscriptions.
+#[test]
+fn an_unsubscription_does_not_overtake_its_replacement() {
+    let mut bench = Bench::new(2, 2);
+    let long = ["a"; 20].join(".");
+    bench.send(0, "SUB a.> 1\r\n");
+    let queued =
+        (100..500).map(|sid| format!("SUB b.{sid} q {sid}\r\n")).collect::<Vec<_>>().concat();
+    bench.peers[0].send(format!("{queued}SUB {long} 2\r\nUNSUB 1\r\n").as_bytes());
+    bench.turn_only(0, 100);
+    bench.send(1, &format!("PUB {long} 0\r\n\r\n"));
+    assert_eq!(bench.send(0, ""), format!("MSG {long} 2 0\r\n\r\n"));
+    bench.send(1, "PUB a.b 0\r\n\r\n");
+    assert_eq!(bench.count(1, |report| report.counters.mailbox_out_msgs), 1);
+    bench.server.end();
+}

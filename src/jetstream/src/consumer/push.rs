@@ -49,7 +49,11 @@ pub(crate) struct Push {
 
 /// The push consumers that wait for a subscriber, by account and deliver subject.
 #[derive(Debug, Default)]
-pub(crate) struct Unbound(BTreeMap<AccountId, BTreeMap<Box<[u8]>, BTreeSet<Slots>>>);
+pub(crate) struct Unbound {
+    waiting: BTreeMap<AccountId, BTreeMap<Box<[u8]>, BTreeSet<Slots>>>,
+    /// The subjects that have been added (1) and removed (-1), for the other shards.
+    pub(crate) changes: Vec<(AccountId, Box<[u8]>, i32)>,
+}
 
 /// A stream's slot, a consumer's slot in that stream, and the consumer's unique id. The consumer
 /// may be [closing](super::closing), and another consumer may then have the same slots.
@@ -62,7 +66,7 @@ impl Unbound {
         account: AccountId,
         subject: &[u8],
     ) -> impl Iterator<Item = Slots> {
-        self.0
+        self.waiting
             .get(&account)
             .and_then(|subjects| subjects.get(subject))
             .into_iter()
@@ -70,30 +74,29 @@ impl Unbound {
             .copied()
     }
 
-    pub(crate) fn subjects(&self) -> impl Iterator<Item = (AccountId, &[u8])> {
-        let accounts = self.0.iter();
-        accounts.flat_map(|(account, known)| known.keys().map(|subject| (*account, &**subject)))
-    }
-
     pub(crate) fn all(&self) -> impl Iterator<Item = Slots> {
-        self.0.values().flat_map(BTreeMap::values).flatten().copied()
+        self.waiting.values().flat_map(BTreeMap::values).flatten().copied()
     }
 
     fn insert(&mut self, account: AccountId, stream: u32, consumer: &Consumer) {
-        let subject = consumer.config.deliver_subject.as_bytes().into();
-        let subjects = self.0.entry(account).or_default();
-        subjects.entry(subject).or_default().insert((stream, consumer.slot, consumer.id));
+        let subject = consumer.config.deliver_subject.as_bytes();
+        let consumers = self.waiting.entry(account).or_default().entry(subject.into()).or_default();
+        if consumers.is_empty() {
+            self.changes.push((account, subject.into(), 1));
+        }
+        consumers.insert((stream, consumer.slot, consumer.id));
     }
 
     /// Removes a consumer, if present. Call it before its deliver subject changes.
     pub(crate) fn remove(&mut self, account: AccountId, stream: u32, consumer: &Consumer) {
         let subject = consumer.config.deliver_subject.as_bytes();
-        if let Some(subjects) = self.0.get_mut(&account)
+        if let Some(subjects) = self.waiting.get_mut(&account)
             && let Some(consumers) = subjects.get_mut(subject)
             && consumers.remove(&(stream, consumer.slot, consumer.id))
             && consumers.is_empty()
         {
             subjects.remove(subject);
+            self.changes.push((account, subject.into(), -1));
         }
     }
 }

@@ -574,9 +574,10 @@ impl JetStream {
         self.ctx.streams.core.unbound.on_subject(account, subject).next().is_some()
     }
 
-    /// The subjects for which push consumers wait for a subscriber.
-    pub fn awaited_interest(&self) -> impl Iterator<Item = (AccountId, &[u8])> {
-        self.ctx.streams.core.unbound.subjects()
+    /// The subjects for whose subscriber push consumers have begun (1) or ceased (-1) to wait since
+    /// the last call.
+    pub fn take_awaited_interest(&mut self) -> Vec<(AccountId, Box<[u8]>, i32)> {
+        std::mem::take(&mut self.ctx.streams.core.unbound.changes)
     }
 
     /// Responds with error 429 to a message that was not queued. Its body is not read.

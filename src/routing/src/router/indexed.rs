@@ -7,12 +7,11 @@
 use std::sync::Arc;
 
 use ringmesh_base::ids::{AccountId, ShardId, ShardSet};
-use ringmesh_base::subject;
 
 use super::local_subjects::OBJECTS;
-use super::{AsKey, InterestKey, Router};
+use super::{AsKey, InterestKey, Router, fence};
 use crate::mailbox::Side;
-use crate::sublist::{InterestIndex, ShardIndex, Subscription};
+use crate::sublist::{InterestIndex, Role, ShardIndex, Subscription};
 
 impl Router {
     /// Joins the index of a server with several shards.
@@ -44,43 +43,43 @@ impl Router {
         self.sublists.shared().filter(|_| fits())
     }
 
-    /// Enters a change of this shard's interest in the index, and returns the shards that
-    /// [await](Self::await_interest) such news. `None` if the interest is not indexed.
+    /// Enters a change of a shard's [indexed](Self::is_indexed) interest. Returns the shards that
+    /// [await](Self::await_interest) it.
     #[must_use]
     pub fn index_interest(
         &self,
+        shard: ShardId,
         side: Side,
         key: InterestKey<'_>,
         change: i32,
-    ) -> Option<ShardSet> {
-        let index = self.index_of(key)?;
-        let is_new = index.change(side, key.account, key.subject, change) && change > 0;
-        let is_news = is_new && !subject::has_wildcard(key.subject);
-        Some(if is_news { index.watchers() } else { ShardSet::NONE })
+    ) -> ShardSet {
+        let role = match side {
+            Side::Clients => Role::Clients,
+            Side::Routes => Role::Routes,
+        };
+        let index = self.sublists.shared().expect("the interest is indexed");
+        index.change((shard, role), key.account, key.subject, change)
     }
 
-    /// Names the literal subjects for whose first subscriber this shard waits. While there are any,
-    /// the other shards report their new interest.
+    /// Begins (`change` is 1) or ends (-1) a wait for the first subscriber with exactly this
+    /// subject, which its shard then reports.
     ///
-    /// A subscriber may have come just before they began to. In that case this returns true, and
+    /// The subscriber may have come just before. In that case this returns true, and
     /// [`take_new_interest`](Self::take_new_interest) visits the subject.
-    pub fn await_interest<'a>(
-        &mut self,
-        awaited: impl Iterator<Item = (AccountId, &'a [u8])>,
-    ) -> bool {
-        let mut awaited = awaited.peekable();
-        let Some(index) = self.sublists.shared() else { return false };
-        if !index.set_watching(awaited.peek().is_some()) {
-            return false;
-        }
-        let arrived: Vec<_> = awaited
-            .filter(|(account, subject)| index.contains(*account, subject))
-            .filter_map(|(account, subject)| InterestKey::plain(account, subject).ok())
-            .collect();
-        for key in &arrived {
+    pub fn await_interest(&mut self, key: InterestKey<'_>, change: i32) -> bool {
+        let Some(index) = self.index_of(key) else { return false };
+        index.change((index.shard, Role::Waiting), key.account, key.subject, change);
+        let has_come = change > 0 && index.contains(key.account, key.subject);
+        if has_come {
             self.note_new_interest(key.share());
         }
-        !arrived.is_empty()
+        has_come
+    }
+
+    /// Whether this shard or one of its routes has a fence group with the filter of `key`.
+    #[must_use]
+    pub fn has_fence(&self, key: InterestKey<'_>) -> bool {
+        self.sublists[key.account].groups_of(key.subject).any(|name| fence::is_group(name))
     }
 }
 
@@ -90,6 +89,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use proptest::prelude::*;
+    use ringmesh_base::subject;
 
     use super::*;
     use crate::router::tests::UNLIMITED;
@@ -109,7 +109,7 @@ mod tests {
 
     fn change(router: &Router, filter: &str, change: i32) -> ShardSet {
         let key = InterestKey::plain(GLOBAL, filter.as_bytes()).unwrap();
-        router.index_interest(Side::Clients, key, change).unwrap()
+        router.index_interest(router.sublists.shared().unwrap().shard, Side::Clients, key, change)
     }
 
     /// The shards and sides that match `subject`.
@@ -144,7 +144,8 @@ mod tests {
             for (at, change, live) in steps.chain(removals) {
                 let (shard, side, filter) = &added[at];
                 let key = InterestKey::plain(GLOBAL, filter.as_bytes()).unwrap();
-                prop_assert!(routers[*shard].index_interest(*side, key, change).is_some());
+                let id = ShardId(u16::try_from(*shard).unwrap());
+                prop_assert!(routers[*shard].index_interest(id, *side, key, change).is_empty());
                 let others = || added[live.clone()].iter().filter(|(shard, ..)| *shard != 0);
                 for subject in subjects.iter().chain([filter]) {
                     let is_valid = subject.split('.').all(|token| !token.is_empty());
@@ -195,17 +196,34 @@ mod tests {
         let [mut waiting, writer] = routers();
         waiting.take_new_interest(|_, _| {});
         assert_eq!(change(&writer, "early", 1), ShardSet::NONE);
-        let awaited = || [&b"early"[..], b"late"].into_iter().map(|subject| (GLOBAL, subject));
-        assert!(waiting.await_interest(awaited()));
+        let key = |subject: &'static str| InterestKey::plain(GLOBAL, subject.as_bytes()).unwrap();
+        assert!(waiting.await_interest(key("early"), 1));
+        assert!(!waiting.await_interest(key("late"), 1));
+        assert!(!writer.has_subscription_to(GLOBAL, b"late", None));
         let mut subjects = Vec::new();
         waiting.take_new_interest(|_, subject| subjects.push(subject.to_vec()));
         assert_eq!(subjects, [b"early"]);
         assert_eq!(change(&writer, "late", 1), ShardSet::of(ShardId(0)));
-        assert!(!waiting.await_interest(std::iter::empty()));
-        assert_eq!(change(&writer, "later", 1), ShardSet::NONE);
+        assert_eq!(change(&writer, "other", 1), ShardSet::NONE);
+        assert_eq!(change(&writer, "late", -1), ShardSet::NONE);
+        assert!(!waiting.await_interest(key("late"), -1));
+        assert_eq!(change(&writer, "late", 1), ShardSet::NONE);
     }
 
-    /// The writers share the entries of `a.*` and `a.*.all`, and make the table grow and shrink.
+    #[test]
+    fn a_fence_group_is_found_only_under_its_own_filter() {
+        let [mut router, _] = routers();
+        let route = Owner::Route(ringmesh_base::ids::ConnSlot::at(0));
+        for (filter, group) in [("a.*", "_js_fence_1"), ("a.*", "q"), ("b", "q")] {
+            let key = InterestKey::new(GLOBAL, filter.as_bytes(), Some(group.as_bytes())).unwrap();
+            router.set_interest(route, key, 1);
+        }
+        let has_fence =
+            |filter: &str| router.has_fence(InterestKey::plain(GLOBAL, filter.as_bytes()).unwrap());
+        assert_eq!(["a.*", "a.b", "b"].map(has_fence), [true, false, false]);
+    }
+
+    /// The writers share the entries of `a.*` and `a.*.all`, and make the tables grow.
     #[test]
     fn a_change_shows_as_soon_as_its_thread_has_reported_it() {
         const ROUNDS: usize = 4000;

@@ -139,6 +139,13 @@ impl Groups {
         self.name(hashing, name).is_some_and(|name| self.group(node, name).is_some())
     }
 
+    /// The names of the groups in the list that starts at `first`.
+    pub(super) fn names_from(&self, first: u32) -> impl Iterator<Item = &subject::Name> {
+        let group = |slot: u32| (slot != NIL).then(|| &self.groups[slot as usize]);
+        let groups = std::iter::successors(group(first), move |known| group(known.next));
+        groups.map(|group| &*self.names[group.name as usize].text)
+    }
+
     pub(super) fn members_mut(
         &mut self,
         hashing: &Hashing,

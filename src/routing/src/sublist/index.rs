@@ -14,43 +14,59 @@
 //! ```
 //!
 //! A search extends a prefix by the subject's tokens. At each token it also tries `>`, and it
-//! branches off where the prefix has an entry for `*`. A collision cannot hide a subscriber. It can
-//! only send a message to a shard that has none, and that shard matches the message again.
+//! branches off where the prefix has an entry for `*`. If hashes collide, a message goes to a shard
+//! that has no subscriber for it, which that shard finds out by its own match.
 //!
 //! Invariant: an account's *version* grows after each change of its filters. A result that was
 //! computed after reading a version therefore holds for as long as that version does.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use foldhash::fast::FixedState;
-use papaya::{Compute, Guard, HashMap, Operation};
 use ringmesh_base::ids::{AccountId, ShardId, ShardSet, SubscriptionId};
-use smallvec::SmallVec;
+use scc::hash_index::Entry;
+use scc::{Guard, HashIndex};
+use smallvec::{SmallVec, smallvec};
 
 use super::hashing::{Hashing, Prefix};
 use super::trie::Walk;
 use super::{Member, Owner, tokens};
-use crate::mailbox::Side;
 
 /// The most tokens of a filter in the index. A search cannot tell that a literal token leads
 /// nowhere, so a filter of many wildcards costs it the square of their number.
 const TOKENS_MAX: usize = 16;
 /// Accounts whose ids are equal modulo this number share a [`Stripe`].
 const STRIPES: usize = 64;
+/// The entries are spread over this many tables. A single one would stall a shard for 50 ms when it
+/// grows to a million entries.
+const TABLES: usize = 256;
 
 /// The plain interest of all shards of a server.
 pub struct InterestIndex {
     seed: OnceLock<u64>,
-    entries: HashMap<Prefix, Counts, FixedState>,
-    stripes: [Stripe; STRIPES],
-    /// The shards that want to hear of new interest, as bits.
-    watchers: AtomicU64,
+    tables: Box<[HashIndex<Prefix, Counts, FixedState>]>,
+    stripes: Box<[Stripe]>,
 }
 
-/// The sources that have an entry, each with its number of subscribers or filters. None is zero.
+/// The sources that have an entry, each with its number of subscribers. None is zero.
 type Counts = SmallVec<[(Source, u32); 2]>;
+
+/// Who has entered a filter.
+pub(crate) type Source = (ShardId, Role);
+
+/// Why a shard has entered a filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// For its clients and internal subscribers.
+    Clients,
+    /// For the subscribers behind its routes.
+    Routes,
+    /// It waits for the filter's first subscriber. Both write the same entry, so whichever comes
+    /// second sees the other.
+    Waiting,
+}
 
 // The alignment keeps one account's changes out of the cache lines that other accounts read.
 #[derive(Default)]
@@ -62,14 +78,11 @@ struct Stripe {
     wildcards: AtomicU32,
 }
 
-/// The clients or the routes of one shard.
-type Source = (ShardId, Side);
-
 /// The outcome of a search.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Found {
-    /// For each [`Side`], the shards that have a matching filter.
-    sources: [ShardSet; 2],
+    /// For clients and for routes, the shards that have a matching filter.
+    shards: [ShardSet; 2],
     version: u64,
 }
 
@@ -77,7 +90,7 @@ pub(super) struct Found {
 #[derive(Clone, Debug)]
 pub(crate) struct ShardIndex {
     index: Arc<InterestIndex>,
-    shard: ShardId,
+    pub(crate) shard: ShardId,
     hashing: Hashing,
 }
 
@@ -96,26 +109,34 @@ impl InterestIndex {
         *self.seed.get_or_init(|| proposal)
     }
 
-    /// Adds `change` to the count of `source` in an entry. Returns whether that count has become
-    /// zero, or has ceased to be.
-    fn count(&self, entry: Prefix, source: Source, change: i32, guard: &impl Guard) -> bool {
-        let position = |counts: &Counts| counts.iter().position(|(known, _)| *known == source);
-        let update = |found: Option<(&Prefix, &Counts)>| {
-            let mut counts = found.map(|(_, counts)| counts.clone()).unwrap_or_default();
-            let before = position(&counts).map_or(0, |at| counts.swap_remove(at).1);
-            match before.saturating_add_signed(change) {
-                after if after == before => return Operation::Abort(()),
-                0 if counts.is_empty() => return Operation::Remove,
-                0 => {}
-                after => counts.push((source, after)),
+    fn table(&self, entry: Prefix) -> &HashIndex<Prefix, Counts, FixedState> {
+        &self.tables[entry.hash() as usize % TABLES]
+    }
+
+    /// Adds `change` to the count of `source` in an entry. If that count has become zero, or has
+    /// ceased to be, returns the shards that wait for the entry.
+    fn count(&self, entry: Prefix, source: Source, change: i32) -> Option<ShardSet> {
+        let mut entry = match self.table(entry).entry_sync(entry) {
+            Entry::Occupied(entry) => entry,
+            Entry::Vacant(entry) => {
+                let count = u32::try_from(change).ok().filter(|count| *count > 0)?;
+                entry.insert_entry(smallvec![(source, count)]);
+                return Some(ShardSet::NONE);
             }
-            Operation::Insert(counts)
         };
-        match self.entries.compute(entry, update, guard) {
-            Compute::Inserted(..) | Compute::Removed(..) => true,
-            Compute::Updated { old: (_, old), new: (_, new) } => old.len() != new.len(),
-            Compute::Aborted(()) => false,
+        let mut counts = entry.get().clone();
+        let position = counts.iter().position(|(known, _)| *known == source);
+        let before = position.map_or(0, |at| counts.swap_remove(at).1);
+        let after = before.saturating_add_signed(change);
+        counts.extend((after > 0).then_some((source, after)));
+        let waiting = counts.iter().filter(|((_, role), _)| *role == Role::Waiting);
+        let waiting = waiting.map(|((shard, _), _)| *shard).collect();
+        if counts.is_empty() {
+            entry.remove_entry()
+        } else {
+            entry.update(counts)
         }
+        ((before == 0) != (after == 0)).then_some(waiting)
     }
 }
 
@@ -123,24 +144,23 @@ impl Default for InterestIndex {
     fn default() -> Self {
         Self {
             seed: OnceLock::new(),
-            entries: HashMap::default(),
-            stripes: std::array::from_fn(|_| Stripe::default()),
-            watchers: AtomicU64::new(0),
+            tables: std::iter::repeat_with(HashIndex::default).take(TABLES).collect(),
+            stripes: std::iter::repeat_with(Stripe::default).take(STRIPES).collect(),
         }
     }
 }
 
 impl fmt::Debug for InterestIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("InterestIndex").field("len", &self.entries.len()).finish_non_exhaustive()
+        f.debug_struct("InterestIndex").finish_non_exhaustive()
     }
 }
 
 impl Found {
     /// The proxies of the sources that have matched.
     pub(super) fn members(self) -> impl Iterator<Item = Member> {
-        self.sources.into_iter().enumerate().flat_map(|(side, shards)| {
-            let id = move |shard: ShardId| SubscriptionId::at(2 * shard.index() + side);
+        self.shards.into_iter().enumerate().flat_map(|(role, shards)| {
+            let id = move |shard: ShardId| SubscriptionId::at(2 * shard.index() + role);
             shards.iter().map(move |shard| Member { id: id(shard), weight: 1 })
         })
     }
@@ -163,19 +183,17 @@ impl ShardIndex {
         memchr::memchr_iter(b'.', filter).count() < TOKENS_MAX
     }
 
-    /// Adds `change` subscribers of this shard. Returns whether they were its first or its last.
+    /// Adds `change` subscribers of `source`. If they are its first, returns the shards that wait
+    /// for them.
     pub(crate) fn change(
         &self,
-        side: Side,
+        source: Source,
         account: AccountId,
         filter: &[u8],
         change: i32,
-    ) -> bool {
+    ) -> ShardSet {
         debug_assert!(Self::admits(filter));
-        let (source, stripe) = ((self.shard, side), self.stripe(account));
-        let guard = self.index.entries.guard();
         let mut prefix = self.root(account);
-        let mut branches = SmallVec::<[Prefix; TOKENS_MAX]>::new();
         let mut wildcards = 0;
         let mut tokens = tokens(filter).enumerate().peekable();
         while let Some((depth, token)) = tokens.next() {
@@ -183,58 +201,32 @@ impl ShardIndex {
             wildcards |= u32::from(token == b"*") << depth;
             wildcards |= u32::from(token == b">") << (TOKENS_MAX + depth);
             if token == b"*" && tokens.peek().is_some() {
-                branches.push(prefix);
+                self.index.count(prefix, source, change);
             }
         }
-        if !self.index.count(prefix.with(Prefix::END), source, change, &guard) {
-            return false;
-        }
-        for branch in branches {
-            self.index.count(branch, source, change.signum(), &guard);
-        }
+        let waiting = self.index.count(prefix.with(Prefix::END), source, change);
+        let Some(waiting) = waiting.filter(|_| source.1 != Role::Waiting) else {
+            return ShardSet::NONE;
+        };
+        let stripe = self.stripe(account);
         if wildcards != 0 {
             stripe.wildcards.fetch_or(wildcards, Ordering::Relaxed);
         }
         stripe.version.fetch_add(1, Ordering::Release);
-        true
+        if change > 0 { waiting } else { ShardSet::NONE }
     }
 
-    /// Whether another shard has exactly this filter.
+    /// Whether another shard has a subscriber with exactly this filter.
     pub(crate) fn contains(&self, account: AccountId, filter: &[u8]) -> bool {
         let with = |prefix: Prefix, token| prefix.with(self.hashing.filter_token(token));
         let entry = tokens(filter).fold(self.root(account), with).with(Prefix::END);
-        self.others(entry, &self.index.entries.guard()).next().is_some()
+        self.others(entry, &Guard::new()).next().is_some()
     }
 
     /// A counter that grows with each change of the account's filters.
     #[inline]
     pub(crate) fn version(&self, account: AccountId) -> u64 {
         self.stripe(account).version.load(Ordering::Acquire)
-    }
-
-    /// Enters or leaves the [watchers](Self::watchers). Returns whether this shard has just entered.
-    ///
-    /// Of a concurrent change, either the writer sees the new watcher, or the watcher sees the
-    /// change if it looks afterwards. That takes a fence on both sides, as in Dekker's algorithm.
-    pub(crate) fn set_watching(&self, is_watching: bool) -> bool {
-        let bit = 1 << self.shard.0;
-        if (self.index.watchers.load(Ordering::Relaxed) & bit != 0) == is_watching {
-            return false;
-        }
-        self.index.watchers.fetch_xor(bit, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
-        is_watching
-    }
-
-    /// The other shards that must be told of the interest that this shard has just added.
-    pub(crate) fn watchers(&self) -> ShardSet {
-        fence(Ordering::SeqCst);
-        let bits = self.index.watchers.load(Ordering::Relaxed) & !(1 << self.shard.0);
-        (0..64)
-            .take_while(|at| bits >> at != 0)
-            .filter(|at| bits >> at & 1 != 0)
-            .map(ShardId)
-            .collect()
     }
 
     fn root(&self, account: AccountId) -> Prefix {
@@ -246,10 +238,11 @@ impl ShardIndex {
         &self.index.stripes[account.index() % STRIPES]
     }
 
-    /// The sources of an entry, except for this shard, which has its own interest in its sublists.
-    fn others<'a>(&'a self, entry: Prefix, guard: &'a impl Guard) -> impl Iterator<Item = Source> {
-        let counts = self.index.entries.get(&entry, guard).into_iter().flatten();
-        counts.map(|(source, _)| *source).filter(|(shard, _)| *shard != self.shard)
+    /// The subscribers of an entry, except those of this shard, which are in its sublists.
+    fn others<'a>(&'a self, entry: Prefix, guard: &'a Guard) -> impl Iterator<Item = Source> {
+        let counts = self.index.table(entry).peek(&entry, guard).into_iter().flatten();
+        let sources = counts.map(|(source, _)| *source);
+        sources.filter(|(shard, role)| *shard != self.shard && *role != Role::Waiting)
     }
 }
 
@@ -274,7 +267,7 @@ impl Reader {
     ) -> (bool, u64) {
         walk.begin(subject);
         let (now, lookups) = self.search(subject, walk);
-        let is_same = now.sources == found.sources;
+        let is_same = now.shards == found.shards;
         if is_same {
             *found = now;
         }
@@ -284,16 +277,25 @@ impl Reader {
     /// Searches for `subject`, which `walk` has just split into tokens. Also returns the number of
     /// lookups.
     pub(super) fn search(&mut self, subject: &[u8], walk: &mut Walk) -> (Found, u64) {
+        let mut found = Found { version: self.index.version(self.account), ..Found::default() };
+        let mut lookups = self.collect(subject, walk, &mut found.shards);
+        // A client may subscribe to `a.>` after we have looked for that, and leave `a.b` before we
+        // look there. It has had a subscription all the time, and a second pass finds the new one.
+        if !self.is_current(&found) {
+            lookups += self.collect(subject, walk, &mut found.shards);
+        }
+        (found, lookups)
+    }
+
+    fn collect(&mut self, subject: &[u8], walk: &mut Walk, shards: &mut [ShardSet; 2]) -> u64 {
         let Self { index, account, stack } = self;
-        let version = index.version(*account);
         let wildcards = index.stripe(*account).wildcards.load(Ordering::Relaxed);
-        let guard = index.index.entries.guard();
-        let (mut sources, mut lookups) = ([ShardSet::NONE; 2], 0);
+        let (guard, mut lookups) = (Guard::new(), 0);
         let mut look_up = |entry| {
             lookups += 1;
             index.others(entry, &guard)
         };
-        let mut add = |(shard, side): Source| sources[side as usize].insert(shard);
+        let mut add = |(shard, role): Source| shards[role as usize].insert(shard);
         let len = walk.len();
         stack.push((index.root(*account), 0));
         while let Some((mut prefix, from)) = stack.pop() {
@@ -314,6 +316,6 @@ impl Reader {
                 look_up(prefix.with(Prefix::END)).for_each(&mut add);
             }
         }
-        (Found { sources, version }, lookups)
+        lookups
     }
 }

@@ -32,7 +32,7 @@ pub use cache::Publishers;
 pub use groups::Groups;
 pub(crate) use groups::{Chosen, Eligible};
 pub use index::InterestIndex;
-pub(crate) use index::ShardIndex;
+pub(crate) use index::{Role, ShardIndex};
 pub use subscription::{Importer, OwnedKey, Owner, SharedKey, Subscription};
 
 use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
@@ -456,6 +456,12 @@ impl Sublist {
         let node = self.trie.find(&self.hashing, filter);
         node.is_some_and(|node| self.groups.contains(&self.hashing, node, name))
             || self.has_shared(filter, Some(name))
+    }
+
+    /// The queue groups that have a member in the trie with exactly this filter.
+    pub(crate) fn groups_of(&self, filter: &[u8]) -> impl Iterator<Item = &Name> {
+        let node = self.trie.find(&self.hashing, filter);
+        node.into_iter().flat_map(|node| self.groups.names_from(self.trie.node(node).first_group))
     }
 
     fn has_shared(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {

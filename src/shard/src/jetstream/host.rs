@@ -427,8 +427,11 @@ impl JetStreamDriver<'_> {
         let has_shrunk = limit < self.cx.options.max_pending_total;
         jetstream.set_queue_memory(has_shrunk.then(|| (used.load(Ordering::Relaxed), limit)));
         let result = act(&mut jetstream, self);
-        if self.routing.router.await_interest(jetstream.awaited_interest()) {
-            self.services.jetstream_host.schedule = Schedule::Busy;
+        for (account, subject, change) in jetstream.take_awaited_interest() {
+            let key = InterestKey::plain(account, &subject);
+            if key.is_ok_and(|key| self.routing.router.await_interest(key, change)) {
+                self.services.jetstream_host.schedule = Schedule::Busy;
+            }
         }
         self.services.jetstream_host.jetstream = Some(jetstream);
         Some(result)

@@ -28,8 +28,6 @@
 //! `Own` counts what is connected to this server, and `Others` what was learnt from routes or
 //! gateways.
 
-use std::sync::Arc;
-
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_base::subject::Name;
 use ringmesh_conn::EngineOptions;
@@ -47,7 +45,7 @@ impl Subscriptions<'_> {
     /// Propagates an interest change of this shard's clients. Returns the shards that must have
     /// caught up with their mailboxes before the client gets its next PONG.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
-        let others = self.index(Side::Clients, key, change);
+        let others = self.share(Side::Clients, key, change);
         // Without other shards to tell and without routes, only leaf nodes and gateways can need to
         // know.
         if others.is_empty() && !self.cx.options.routes.enabled {
@@ -69,7 +67,7 @@ impl Subscriptions<'_> {
 
     /// Propagates an interest change of route peers.
     pub(crate) fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32) {
-        if change == 0 || self.index(Side::Routes, key, change).is_empty() {
+        if change == 0 || self.share(Side::Routes, key, change).is_empty() {
             return self.update_total_interest(key, change, InterestSource::Routes(None));
         }
         let shared = key.share();
@@ -81,15 +79,11 @@ impl Subscriptions<'_> {
     }
 
     /// Enters a change in the index, if it belongs there. Returns the shards that need it posted.
-    fn index(&mut self, side: Side, key: InterestKey<'_>, change: i32) -> ShardSet {
-        let Some(watchers) = self.routing.router.index_interest(side, key, change) else {
+    fn share(&mut self, side: Side, key: InterestKey<'_>, change: i32) -> ShardSet {
+        if !self.routing.router.is_indexed(key) {
             return self.cx.mail.others();
-        };
-        if !watchers.is_empty() {
-            let key = key.share();
-            self.flow.backpressure.note_interest();
-            self.cx.mail.post_all(watchers, || ShardMessage::NewInterest(Arc::clone(&key)));
         }
+        self.index(side, key, change);
         let is_for_routes = side == Side::Clients && self.cx.options.routes.enabled;
         if is_for_routes || self.has_total() { self.cx.mail.others() } else { ShardSet::NONE }
     }
@@ -104,6 +98,11 @@ impl Subscriptions<'_> {
         self.flow.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, key.share(), weight);
         self.cx.mail.post_all(self.cx.mail.others(), message);
+        let key = key.key();
+        let is_posted_plain = key.queue.is_none() && !self.routing.router.is_indexed(key);
+        if weight > 0 && (is_posted_plain || key.is_fence()) {
+            self.mark_unread();
+        }
     }
 
     /// Sends an interest change of one of this shard's connections to the other shards.

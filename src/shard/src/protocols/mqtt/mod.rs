@@ -144,6 +144,7 @@ impl MqttDriver<'_> {
             link: self.conns.links.at_mut(slot).and_then(MqttAdapter::link_of),
             secrets: &mut self.cx.secrets,
             touched_shards: &mut client.publisher.touched_shards,
+            other_shards: self.cx.mail.others(),
             actions: &mut self.services.mqtt.actions,
         };
         let outcome = call(session, &mut env);
