@@ -355,6 +355,12 @@ pub(super) fn info(
     handle.respond_with_info(request, &params.subjects_filter, page, params.deleted_details, bus)
 }
 
+/// Whether the body of `STREAM.INFO` asks for subjects or deleted sequences, or is invalid.
+pub(crate) fn needs_listing(body: &[u8]) -> bool {
+    let params = json::read_optional_lenient::<InfoRequest>(body);
+    !params.is_ok_and(|params| !params.deleted_details && params.subjects_filter.is_empty())
+}
+
 pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<'_>) -> ApiResult {
     let params: InfoRequest = json::read_optional_lenient(request.body)?;
     let listing = std::mem::take(&mut stream.tasks.listing);

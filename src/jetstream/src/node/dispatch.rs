@@ -212,7 +212,7 @@ impl Handlers {
                 return self.accept((caller, None), request, payload, ctx, bus);
             }
             Method::Stream { group, version, from_catalog, request } => {
-                if !(request.is_update() && stranded::has_update(group, version, ctx)) {
+                if !request.op().is_some_and(|op| stranded::answers(op, group, version, ctx)) {
                     self.replicas.check_leader(group, version, ctx)?;
                 }
                 return self.accept(

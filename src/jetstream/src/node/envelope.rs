@@ -184,9 +184,8 @@ impl Forwarded {
         }
     }
 
-    pub(super) fn is_update(&self) -> bool {
-        let call = api::resolve(AccountId::GLOBAL, self.subject.as_bytes());
-        call.and_then(|call| call.jetstream()) == Some(JsOp::StreamUpdate)
+    pub(super) fn op(&self) -> Option<JsOp> {
+        api::resolve(AccountId::GLOBAL, self.subject.as_bytes())?.jetstream()
     }
 
     /// Rebuilds the request. `None` if its account is unknown here, or if it is malformed.

@@ -192,7 +192,7 @@ impl SharedState {
             && message.reply.is_some()
             && groups.any(|(to, name)| matches!(to, RemoteTarget::Link(_)) && fence::is_group(name))
         {
-            self.recent_puts.note(message.account, message.subject, now);
+            self.recent_puts.note(message, now);
         }
     }
 

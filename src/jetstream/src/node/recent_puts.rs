@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::{api, subject};
+use ringmesh_proto::headers;
 use ringmesh_ring::Time;
-use ringmesh_routing::router::Delivered;
+use ringmesh_routing::router::{Delivered, Message};
 use serde::Deserialize;
 use siphasher::sip::SipHasher13;
 
@@ -50,9 +51,15 @@ impl RecentPuts {
         self.expiries.get().is_some()
     }
 
-    pub(super) fn note(&self, account: AccountId, subject: &[u8], now: Time) {
+    pub(super) fn note(&self, put: &Message<'_>, now: Time) {
         let needed = now + MEMORY;
-        for slot in [subject, ANY_SUBJECT].into_iter().filter_map(|key| self.slot(account, key)) {
+        // The commit of an atomic batch stores all its subjects, and this rollup removes them all.
+        let is_wide = headers::contains(put.headers(), "Nats-Batch-Commit")
+            || headers::value(put.headers(), b"Nats-Rollup")
+                .is_some_and(|scope| scope.eq_ignore_ascii_case(b"all"));
+        let subject = if is_wide { EVERY_SUBJECT } else { put.subject };
+        for slot in [subject, ANY_SUBJECT].into_iter().filter_map(|key| self.slot(put.account, key))
+        {
             // The put's way to the leader and back orders this access before the client's get.
             if slot.load(Ordering::Relaxed) < needed.nanos() {
                 slot.fetch_max((needed + SLACK).nanos(), Ordering::Relaxed);
@@ -68,6 +75,9 @@ impl RecentPuts {
         };
         if !is_noted(ANY_SUBJECT) {
             return false;
+        }
+        if is_noted(EVERY_SUBJECT) {
+            return true;
         }
         // A transform stores a message under another subject than the one that was noted.
         let concerns_key = |key: &[u8]| {
@@ -98,5 +108,7 @@ const MEMORY: Duration = Duration::from_secs(1);
 const SLACK: Duration = Duration::from_millis(10);
 /// The key that every put of an account notes too. No subject is empty.
 const ANY_SUBJECT: &[u8] = b"";
+/// The key of a put that concerns other subjects than its own.
+const EVERY_SUBJECT: &[u8] = b">";
 /// With puts to 1,000 subjects a second, 1.5 % of the other gets collide.
 const SLOTS: usize = 1 << 16;

@@ -299,7 +299,7 @@ impl Replicas {
         bus: &mut dyn MessageBus,
     ) {
         if let Err(refusal) = self.check_leader(group, 0, ctx) {
-            return match stranded::confirm_update(group, &message, ctx) {
+            return match stranded::respond(group, &message, ctx) {
                 Some(result) => ctx.respond(&message, result, bus),
                 None => ctx.finish(&message, refusal),
             };

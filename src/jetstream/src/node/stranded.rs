@@ -1,9 +1,12 @@
-//! Confirms the update of a stream that has lost its quorum.
+//! The requests that a replica answers for a stream that has lost its quorum.
 //!
 //! An update is decided when the catalog commits it, and the stream's leader merely reports the
 //! result. A stream without a quorum has no leader, but its next leader will apply the update all
 //! the same. So any replica that is *stranded*, without a leader for 5 seconds, reports the success
 //! instead, with the state of its own copy.
+//!
+//! Clients ask for a stream's info when they bind a bucket. So one of two replicas that is known to
+//! be current answers that too, or only clients that had bound earlier could read.
 
 use ringmesh_base::api::JsOp;
 use ringmesh_replication::{GroupId, Role};
@@ -14,27 +17,36 @@ use super::context::Context;
 use super::operations::Parsed;
 use super::report::replica_state;
 use super::{index, view};
+use crate::api::streams::needs_listing;
 use crate::api::{ApiResult, json_response};
 use crate::json::Stamp;
 
-/// Whether this shard has a stranded replica, and at least this version of its definition.
-pub(super) fn has_update(group: GroupId, version: u64, ctx: &Context) -> bool {
-    ctx.node.hosted(group).is_some_and(|hosted| hosted.version >= version)
-        && ctx.node.status(group).is_some_and(|status| {
+/// Whether this shard's replica answers `op` in place of a leader, with at least this version of
+/// the stream's definition.
+pub(super) fn answers(op: JsOp, group: GroupId, version: u64, ctx: &Context) -> bool {
+    let status = || ctx.node.status(group);
+    let is_able = if op == JsOp::StreamUpdate {
+        status().is_some_and(|status| {
             status.leader.is_none() && status.has_lost_quorum && status.role != Role::Joining
         })
+    } else {
+        // While the partner is within reach, an election is short, and the info should name its
+        // winner.
+        op == JsOp::StreamInfo
+            && ctx.node.is_current_alone(group, ctx.now)
+            && status().is_some_and(|status| !status.serving && !status.reaches_quorum)
+    };
+    is_able && ctx.node.hosted(group).is_some_and(|hosted| hosted.version >= version)
 }
 
-/// The response to a request, if it is an update that a stranded replica can confirm.
-pub(super) fn confirm_update(
-    group: GroupId,
-    message: &Delivered,
-    ctx: &Context,
-) -> Option<ApiResult> {
-    if Parsed::new(message)?.op != JsOp::StreamUpdate || !has_update(group, 0, ctx) {
+/// The response to a request, if this shard's replica [`answers`] it.
+pub(super) fn respond(group: GroupId, message: &Delivered, ctx: &Context) -> Option<ApiResult> {
+    let Parsed { op, body, .. } = Parsed::new(message)?;
+    if !answers(op, group, 0, ctx) || (op == JsOp::StreamInfo && needs_listing(body)) {
         return None;
     }
-    let definition = index::decode(ctx.node.hosted(group)?)?;
+    let definition =
+        index::decode(ctx.node.hosted(group)?).filter(|stream| !stream.is_restoring)?;
     let state = replica_state(ctx.node.partition(group)?, definition.config.storage);
     Some(json_response(&json!({
         "config": definition.config.with_server_metadata(),

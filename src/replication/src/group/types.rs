@@ -272,6 +272,8 @@ pub struct Status {
     pub keeps_up: bool,
     /// Whether the replica has known no leader for 5 s.
     pub has_lost_quorum: bool,
+    /// Whether the links to enough members for a quorum are up.
+    pub reaches_quorum: bool,
     /// Whether the replica may lack entries that it has acknowledged, because its process has ended
     /// before their fsync. It is not current then.
     pub unsure: bool,

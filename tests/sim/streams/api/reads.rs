@@ -20,6 +20,8 @@ impl Cluster {
         let mut config = json!({ "subjects": ["K.*"], "num_replicas": replicas });
         config["allow_direct"] = json!(true);
         config["max_msgs_per_subject"] = json!(1);
+        config["allow_atomic"] = json!(true);
+        config["allow_rollup_hdrs"] = json!(true);
         self.create("K", config);
         self.store("K.a", 1, "old");
         self.store("K.b", 2, "old");
@@ -166,6 +168,30 @@ fn a_local_get_finds_its_own_put_although_the_replica_has_yet_to_apply_it() {
 }
 
 #[test]
+fn a_local_get_sees_what_its_own_put_has_done_to_another_key() {
+    let mut cluster = Cluster::start(3, LOCAL);
+    let follower = cluster.bucket(3)[1];
+    let put = |subject, headers: &str| Message {
+        headers: headers.into(),
+        ..Message::new(subject, "new")
+    };
+    cluster
+        .request(("app", follower), &put("K.a", "Nats-Batch-Id: 1\r\nNats-Batch-Sequence: 1\r\n"));
+    let commit = "Nats-Batch-Id: 1\r\nNats-Batch-Sequence: 2\r\nNats-Batch-Commit: 1\r\n";
+    for (headers, status, value) in [(commit, None, "new"), ("Nats-Rollup: all\r\n", Some(404), "")]
+    {
+        cluster.run_for(2 * SECOND);
+        cluster.world.machines[follower].set_stalled(true);
+        assert!(cluster.request(("app", follower), &put("K.b", headers)).json()["error"].is_null());
+        let number = cluster.send(("app", follower), &get_key());
+        cluster.run_for(PROPAGATION);
+        cluster.world.machines[follower].set_stalled(false);
+        let response = cluster.next(number);
+        assert_eq!((response.status, response.text().as_str()), (status, value));
+    }
+}
+
+#[test]
 fn a_local_get_finds_the_put_of_another_server_as_soon_as_its_commit_has_arrived() {
     let mut cluster = Cluster::start(3, LOCAL);
     let servers = cluster.bucket(3);
@@ -294,6 +320,13 @@ fn two_replicas_stay_readable_through_a_rollout() {
             cluster.store_as(("app", other), "K.a", seq, &seq.to_string());
             cluster.shut_down(stopped);
             cluster.keeps_reading(other, &seq.to_string(), SECOND);
+            if size == 3 {
+                // That is how a client binds the bucket.
+                let info =
+                    cluster.request(("app", other), &api("STREAM.INFO.K", &Value::Null)).json();
+                assert_eq!(info["state"]["last_seq"], seq, "{info}");
+                assert_eq!(info["config"]["max_msgs_per_subject"], 1);
+            }
             cluster.world.machines[stopped].start(&mut cluster.world.sim);
             cluster.keeps_reading(other, &seq.to_string(), SECOND);
         }
@@ -324,6 +357,8 @@ fn one_of_two_serves_no_get_if_it_may_have_missed_a_commit() {
     cluster.kill(leader);
     cluster.run_for(FAILOVER);
     assert_eq!(cluster.get(follower), None);
+    let info = cluster.request(("app", follower), &api("STREAM.INFO.K", &Value::Null)).json();
+    assert_eq!(info["error"]["err_code"], 10008, "{info}");
 
     cluster.restart(leader);
     let copy = cluster.world.machines[leader].copy_store();

@@ -39,6 +39,7 @@ impl Replica {
             current,
             keeps_up: is_complete && (has_caught_up || self.election.was_caught_up()),
             has_lost_quorum: self.election.has_lost_quorum(),
+            reaches_quorum: self.reaches_quorum(shard),
             unsure: self.consensus.is_unsure(),
             synced: self.has_synced_log(),
             sync_reason: self.reason_to_sync(shard),
