@@ -262,7 +262,15 @@ impl Options {
             && !self.has_credentials()
             && self.authorization.callout.is_none()
             && !self.allows_anonymous()
-            && !self.mandatory_tls().is_some_and(TlsOptions::is_whole_login)
+            && !self.admits_by_certificate(self.mandatory_tls())
+    }
+
+    /// Whether a certificate is enough on a listener that has `tls`, and no other login. It is not
+    /// after the removal of the last user, who would get back in with it, free of the permissions
+    /// that it had.
+    #[must_use]
+    pub fn admits_by_certificate(&self, tls: Option<&TlsOptions>) -> bool {
+        tls.is_some_and(TlsOptions::is_whole_login) && !self.authorization.has_lost_users
     }
 
     /// The `tls` block of clients, unless they can avoid it and so its demand for a certificate.
@@ -535,6 +543,8 @@ pub struct Authorization {
     /// Whether this block or an account has a `users` list, even if an empty one. To remove the
     /// last user must not open the server.
     pub lists_users: bool,
+    /// Whether a reload has left only empty lists of users, where there was a login before.
+    pub has_lost_users: bool,
 }
 
 impl Authorization {
@@ -557,6 +567,7 @@ impl Default for Authorization {
             callout: None,
             present: false,
             lists_users: false,
+            has_lost_users: false,
         }
     }
 }

@@ -118,7 +118,7 @@ fn for_clients(
         None => match (&authorization.token, &authorization.user) {
             (Some(token), _) => AuthMethod::Token(token.clone()),
             (None, Some(name)) => only_user(name, authorization.password.as_ref()),
-            (None, None) if tls.is_some_and(TlsOptions::is_whole_login) => AuthMethod::None,
+            (None, None) if options.admits_by_certificate(tls) => AuthMethod::None,
             (None, None) if authorization.lists_users => AuthMethod::Users(users),
             (None, None) => AuthMethod::None,
         },

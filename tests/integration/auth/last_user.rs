@@ -153,3 +153,43 @@ fn a_required_certificate_is_the_login_of_its_own_listener() {
         assert!(!admits_certificate(&broker, Listener::Client), "{keys}");
     }
 }
+
+#[test]
+fn the_last_user_does_not_get_back_in_with_its_certificate() {
+    let ca = Authority::new();
+    ca.sign("ann", Vec::new());
+    let verify = ca.block("timeout: 30, verify: true");
+    let listeners = [Listener::Client, Listener::WebSocket, Listener::Leaf];
+    let config = |logins: &str| {
+        format!(
+            "{logins}\n{verify}websocket {{ listen: {{websocket}}, {verify} }}\n\
+             leafnodes {{ listen: {{leaf}}, {verify} }}"
+        )
+    };
+    let ann = credentials("ann", "p");
+    for block in ["authorization { USERS }", "accounts { A { USERS } }"] {
+        let with = |users: &str| config(&block.replace("USERS", users));
+        let broker = Broker::new(&with("users: []"));
+        let connect = |listener| broker.connect_tls(listener, &ca.client(Some("ann")));
+        // The certificate has been the login from the start, and a reload leaves it so.
+        broker.reload(&with("users: []"));
+        assert!(is_admitted(connect(Listener::Client), Listener::Client, ""), "{block}");
+        for emptied in ["users: []", ""] {
+            broker.reload(&with(&format!("users: [{ANN}]")));
+            let mut client = connect(Listener::Client).handshake(&ann).unwrap();
+            for _ in 0..2 {
+                broker.reload(&with(emptied));
+                for listener in listeners {
+                    for fields in ["", &ann] {
+                        let is_in = is_admitted(connect(listener), listener, fields);
+                        assert!(!is_in, "{block}: {listener:?} admits {fields:?}");
+                    }
+                }
+            }
+            client.read_until_closed();
+        }
+        broker.await_log("the next start will admit every client with a certificate");
+        broker.reload(&config(""));
+        assert!(is_admitted(connect(Listener::Client), Listener::Client, ""), "{block}");
+    }
+}

@@ -252,12 +252,38 @@ fn read_again(current: &Loaded, path: &str) -> Result<Loaded, String> {
                        everybody: write users: [] to keep the server closed";
         loaded.warnings.push(warning.to_owned());
     }
+    let has_lost_users = has_lost_users(&current.options, &loaded.options);
+    loaded.options.authorization.has_lost_users = has_lost_users;
+    if has_lost_users && has_certificate_login(&loaded.options) {
+        let warning = "warning: no user is left, so the next start will admit every client with a \
+                       certificate: use verify_and_map to keep the server closed";
+        loaded.warnings.push(warning.to_owned());
+    }
     if needs_credentials(&current.options) && !needs_credentials(&loaded.options) {
         let warning = "warning: the file has no login any more, so clients get in without one";
         loaded.warnings.push(warning.to_owned());
     }
     loaded.options.server_name = named.or(loaded.options.server_name);
     Ok(loaded)
+}
+
+/// Whether `new` has only empty lists of users, where the running server has had a login.
+fn has_lost_users(old: &Options, new: &Options) -> bool {
+    (old.has_credentials() || old.authorization.has_lost_users)
+        && new.authorization.lists_users
+        && !new.has_credentials()
+        && !new.allows_anonymous()
+}
+
+/// Whether a certificate would be enough on some listener, if the server started without users.
+fn has_certificate_login(options: &Options) -> bool {
+    let listeners = [
+        options.mandatory_tls(),
+        options.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref()),
+        options.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref()),
+        options.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref()),
+    ];
+    listeners.into_iter().flatten().any(TlsOptions::is_whole_login)
 }
 
 /// Whether a client needs more than a certificate to get in.
