@@ -33,6 +33,9 @@ on_each_kind! {
     tls_flags_match_the_config_options
 }
 
+#[cfg(feature = "mqtt")]
+on_each_kind! { mqtt_tls_can_be_optional }
+
 /// Writes a configuration with the server certificate and additional `tls` block and top-level
 /// options.
 fn configure(ca: &Authority, inside: &str, top_level: &str) -> PathBuf {
@@ -522,5 +525,36 @@ fn migrate_uses_tls_on_a_websocket_once_it_has_a_tls_option() {
         let printed = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.success(), is_secure, "{printed}");
         assert_eq!(printed.contains("TLS"), !is_secure, "{printed}");
+    }
+}
+
+/// Whether the MQTT listener admits a client without TLS, and one with it.
+#[cfg(feature = "mqtt")]
+fn mqtt_admits(kind: Kind, inside: &str, top_level: &str) -> [bool; 2] {
+    fn admits(mut stream: impl Read + Write, id: &str) -> bool {
+        stream.write_all(&ringmesh_test_support::mqtt::Options::new(id).packet()).unwrap();
+        let mut connack = [0; 4];
+        stream.read_exact(&mut connack).is_ok() && connack == [0x20, 2, 0, 0]
+    }
+    let ca = Authority::new();
+    ca.sign("ann", Vec::new());
+    let tls = ca.block(&format!("timeout: 30, {inside}"));
+    let config = format!(
+        "server_name: s\njetstream {{ store_dir: {{dir}} }}\n\
+         mqtt {{ listen: {{mqtt}}, {tls} }}\n{top_level}"
+    );
+    let broker = Broker::with_config(kind, &config);
+    let dial = || broker.dial(Listener::Mqtt);
+    [admits(dial(), "plain"), admits(secure(dial(), &ca.client(Some("ann"))), "secure")]
+}
+
+#[cfg(feature = "mqtt")]
+fn mqtt_tls_can_be_optional(kind: Kind) {
+    assert_eq!(mqtt_admits(kind, "", ""), [false, true]);
+    if kind.is_at_least("2.15.4") {
+        assert_eq!(mqtt_admits(kind, "", "allow_non_tls: true"), [true, true]);
+        let avoids_certificate = kind == Kind::NatsServer;
+        let admitted = mqtt_admits(kind, "verify: true", "allow_non_tls: true");
+        assert_eq!(admitted, [avoids_certificate, true]);
     }
 }

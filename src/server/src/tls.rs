@@ -78,6 +78,9 @@ impl Certificates {
             Some(TlsOptions { timeout, ..tls })
         });
         let mqtt = options.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
+        // `allow_non_tls` is usually set for NATS clients, and must not let MQTT's avoid a login.
+        let is_mqtt_optional =
+            options.allow_non_tls && !mqtt.is_some_and(TlsOptions::requires_certificate);
         let leafnodes = options.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref());
         Ok(Self {
             // The fingerprint is taken first, so that a change during the reads below causes
@@ -88,7 +91,7 @@ impl Certificates {
             routes: routes(options)?,
             clients: clients(options.tls.as_ref(), options.allow_non_tls)?,
             websockets: clients(websocket.as_ref(), false)?,
-            mqtt: clients(mqtt, false)?,
+            mqtt: clients(mqtt, is_mqtt_optional)?,
             leafnodes: clients(leafnodes, false)?,
             gateways: gateways(options)?,
             gateway_remotes: gateway_remotes(options)?,
