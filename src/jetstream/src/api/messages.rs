@@ -241,6 +241,7 @@ impl Stream {
     /// complete first.
     fn find(
         &self,
+        core: &Core,
         params: &GetRequest,
         selected: Option<&Selected>,
     ) -> Result<Option<Meta>, Pending> {
@@ -257,7 +258,10 @@ impl Stream {
         } else {
             Some(params.seq)
         };
-        seq.map_or(Ok(None), |seq| messages.get(seq))
+        let found = seq.map_or(Ok(None), |seq| messages.get(seq))?;
+        // To a get of the next message, "not found" would deny the later ones too.
+        let is_next = !params.next_by_subj.is_empty() || params.start_time.is_some();
+        Ok(found.filter(|meta| is_next || !self.log.is_overdue(meta, core.date())))
     }
 
     /// Responds to a direct get. For a batched get, this sends as much as it can and parks the
@@ -317,7 +321,7 @@ impl Stream {
         params: &GetRequest,
         request: &Request<'_>,
     ) -> Result<(), NoResult> {
-        let meta = self.find(params, request.selected.as_ref())?.ok_or(NOT_FOUND)?;
+        let meta = self.find(core, params, request.selected.as_ref())?.ok_or(NOT_FOUND)?;
         if is_withheld(request.headers(), &meta.subject) {
             return Err(NoResult::Status("403 Permissions Violation"));
         }
@@ -791,7 +795,7 @@ pub(super) fn get(
     };
     let slot = stream.slot;
     let wait = |pending| (slot, Wait::Disk(pending));
-    let found = stream.find(&params, request.selected.as_ref()).map_err(wait)?;
+    let found = stream.find(core, &params, request.selected.as_ref()).map_err(wait)?;
     let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
     if is_withheld(request.headers(), &meta.subject) {
         return Ok(Err(ApiError::new(403, 10003, "permissions violation")));

@@ -135,6 +135,21 @@ impl Expiry {
     }
 }
 
+impl MessageLog {
+    /// Whether a message has expired by `date`, and is left only because a read-only stream has no
+    /// memory for its removal.
+    pub(crate) fn is_overdue(&self, meta: &Meta, date: WallTime) -> bool {
+        let age = span(self.config.max_age);
+        let is_old = || !age.is_zero() && stored_at(meta) + age <= date;
+        self.is_read_only
+            && match Expires::of(meta) {
+                Expires::ByAge => is_old(),
+                Expires::At(at) => at <= date || is_old(),
+                Expires::Never => false,
+            }
+    }
+}
+
 /// The oldest message of a subject, if it exceeds `max_msgs_per_subject`.
 pub(super) fn excess_of_subject(log: &MessageLog, subject: &[u8]) -> Result<Option<u64>, Pending> {
     let Some(max) = log.config.subject_limit() else { return Ok(None) };

@@ -142,6 +142,8 @@ fn a_purge_finishes_on_a_full_disk() {
 #[test]
 fn a_purge_gets_more_memory_while_checkpoints_have_no_room() {
     let mut server = loaded(&json!({}), &[], 1);
+    // An only replica would be stopped in the end, and started again to serve reads.
+    server.process.jetstream.streams[0].messages.set_replicated(true);
     server.request("STREAM.PURGE.S", &json!({"filter": "s.a.*", "keep": 10}));
     for _ in 0..3000 {
         // Another program takes whatever the store frees.
@@ -151,7 +153,9 @@ fn a_purge_gets_more_memory_while_checkpoints_have_no_room() {
     }
     let bytes = server.process.store.stats().overlay_bytes;
     assert!((2 * BUDGET..3 * BUDGET).contains(&bytes), "{bytes}");
+    assert!(server.process.store.is_read_only());
     server.process.ring.disk().set_free_space(None);
     server.advance(SECOND);
+    assert!(!server.process.store.is_read_only());
     assert_eq!(server.seqs().len(), 10);
 }

@@ -76,11 +76,6 @@ impl Durable {
         Ok(footprint.map(|footprint| (seq, footprint)))
     }
 
-    /// See [`Partition::may_remove`](super::Partition::may_remove).
-    pub(super) fn may_remove(&self) -> Result<bool, Pending> {
-        self.subject_store.may_remove(&self.subjects)
-    }
-
     /// Removes a message without reading it. Returns whether it existed.
     pub(super) fn remove_known(&self, seq: u64, subject: &[u8], footprint: Footprint) -> bool {
         let is_removed = self.segments.remove_known(seq, subject, footprint);

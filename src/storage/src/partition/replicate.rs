@@ -259,8 +259,13 @@ impl PartitionData {
     /// Whether [removals must wait](Partition::may_remove). They never do in the middle of an
     /// entry, where no checkpoint could capture the partition.
     fn awaits_checkpoint(&self) -> bool {
-        self.cursor.is_none()
-            && self.messages.as_durable().is_some_and(|durable| durable.may_remove().is_err())
+        self.cursor.is_none() && self.may_remove().is_err()
+    }
+
+    /// See [`Partition::may_remove`].
+    pub(super) fn may_remove(&self) -> Result<bool, Pending> {
+        let Some(durable) = self.messages.as_durable() else { return Ok(true) };
+        durable.subject_store.may_remove(&durable.subjects, self.is_replicated)
     }
 
     /// Applies a `DIRECT` entry, which only says where its messages are in the partition's files.

@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringmesh_ring::Time;
 
-use super::durable::Durable;
 use super::effect::{BODY_BYTES_MAX, Effect, KEY_BYTES_MAX, SUBJECT_BYTES_MAX, VALUE_BYTES_MAX};
 use super::{Partition, Settings};
 use crate::types::{ErasureMark, Footprint, Message, Meta, Pending, SEQ_MAX, blocking};
@@ -38,9 +37,11 @@ impl Partition {
     /// memory until a checkpoint, and a purge is much faster than checkpoints are.
     ///
     /// `Pending` means that the caller must wait for a checkpoint. `Ok(false)` means that there is
-    /// no room and that none will come, because the disk has failed or is read-only.
+    /// no room and that none will come, because the disk has failed or is read-only. A replicated
+    /// partition waits even then: it cannot serve without its log, and a follower may have logged a
+    /// whole purge that it has yet to apply.
     pub fn may_remove(&self) -> Result<bool, Pending> {
-        self.state().messages.as_durable().map_or(Ok(true), Durable::may_remove)
+        self.state().may_remove()
     }
 
     /// Removes a message. A partition on disk must first read the message, so the call blocks on

@@ -260,7 +260,8 @@ impl Store {
 
     /// Whether the disk is so full that not even the WAL can be written, as when another program
     /// takes all space that becomes free. Nothing commits until there is room again. The log writes
-    /// so far stay queued until then.
+    /// so far stay queued until then. The store is also read-only while removals lack memory
+    /// because no checkpoint fits on the disk.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.durable.as_ref().is_some_and(|durable| durable.is_read_only())

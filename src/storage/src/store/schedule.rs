@@ -211,14 +211,18 @@ impl Durable {
 
     /// What removals can expect of the next checkpoints.
     pub(super) fn outlook(&self) -> Outlook {
-        let is_reserve_spent = self.space.missing_wal_bytes().is_some();
         if self.failure.is_some() || self.is_read_only() {
             Outlook::Hopeless
-        } else if is_reserve_spent && self.schedule.incomplete >= INCOMPLETE_MAX {
+        } else if self.is_starved() {
             Outlook::Starved
         } else {
             Outlook::Normal
         }
+    }
+
+    /// See [`Outlook::Starved`].
+    pub(super) fn is_starved(&self) -> bool {
+        self.space.missing_wal_bytes().is_some() && self.schedule.incomplete >= INCOMPLETE_MAX
     }
 
     /// How much the WAL may still grow on a full disk before the next checkpoint starts.
@@ -420,6 +424,7 @@ impl Durable {
         let is_incomplete = report.is_partial || !report.is_published;
         self.schedule.incomplete =
             if is_incomplete { self.schedule.incomplete.saturating_add(1) } else { 0 };
+        self.track_memory();
         self.space.set_state_bytes(self.checkpointer.state_bytes);
         if report.is_published {
             self.schedule.checkpoints += 1;

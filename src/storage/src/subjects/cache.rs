@@ -26,12 +26,15 @@ pub(super) struct Cache {
     bytes_max: usize,
     /// The numbers of the database's runs.
     runs: Vec<u64>,
+    /// The most runs that one partition has.
+    chain_len_max: usize,
 }
 
 /// The memory of a block besides its bytes.
 const BLOCK_OVERHEAD: usize = 192;
-/// This many blocks for each run stay cached even if they exceed the budget. Otherwise a read that
-/// needs several large blocks could evict its first while loading its second, and never complete.
+/// This many blocks for each run that a read may search stay cached even if they exceed the budget.
+/// Otherwise a read that needs several large blocks could evict its first while loading its second,
+/// and never complete. The runs of other partitions do not count: recovery adds some for each.
 const BLOCKS_MIN_PER_RUN: usize = 16;
 
 impl Address {
@@ -43,7 +46,8 @@ impl Address {
 impl Cache {
     pub(super) fn new(bytes_max: usize, snapshot: &Snapshot) -> Self {
         let blocks = LinkedHashMap::with_hasher(FixedState::default());
-        Self { blocks, bytes: 0, bytes_max, runs: run_numbers(snapshot) }
+        let (runs, chain_len_max) = (run_numbers(snapshot), chain_len_max(snapshot));
+        Self { blocks, bytes: 0, bytes_max, runs, chain_len_max }
     }
 
     pub(super) fn bytes_of(block: &Block) -> usize {
@@ -79,7 +83,7 @@ impl Cache {
 
     fn evict(&mut self) {
         while self.bytes > self.bytes_max
-            && self.blocks.len() > BLOCKS_MIN_PER_RUN * self.runs.len()
+            && self.blocks.len() > BLOCKS_MIN_PER_RUN * self.chain_len_max
             && let Some((_, evicted)) = self.blocks.pop_front()
         {
             self.bytes -= Self::bytes_of(&evicted);
@@ -90,6 +94,7 @@ impl Cache {
     /// thread can free them.
     pub(super) fn retain(&mut self, snapshot: &Snapshot) -> Vec<Arc<Block>> {
         let old_runs = std::mem::replace(&mut self.runs, run_numbers(snapshot));
+        self.chain_len_max = chain_len_max(snapshot);
         let mut obsolete = Vec::new();
         if old_runs.iter().any(|run| !self.runs.contains(run)) {
             self.blocks.retain(|address, block| {
@@ -105,4 +110,8 @@ impl Cache {
 
 fn run_numbers(snapshot: &Snapshot) -> Vec<u64> {
     snapshot.runs.iter().map(|run| run.name.number).collect()
+}
+
+fn chain_len_max(snapshot: &Snapshot) -> usize {
+    snapshot.chains.values().map(|chain| chain.0.len()).max().unwrap_or(0)
 }

@@ -8,7 +8,8 @@
 //! For example, the saved runs have the messages 1 to 100, and the segments 16 to 110. Recovery
 //! removes 1 to 15, adds 101 to 110, and keeps that as an unsaved run with the checkpoint's stamp.
 //!
-//! It runs while the store opens, and blocks. If it gives up, the index is rebuilt as usual.
+//! It runs while the store opens, and blocks. The partitions of a shard share one memory budget for
+//! their runs. If recovery gives up, the index is rebuilt as usual.
 
 use std::ops::Bound;
 

@@ -78,8 +78,8 @@ pub(crate) enum Outlook {
     /// The disk has no room for a checkpoint, even without the reserve. Further removals may make
     /// that room, by dropping segments that have yet to be written, so they get more memory.
     Starved,
-    /// The disk has failed, or has no room even for the WAL. A replay must end all the same, so
-    /// that its partition can be read.
+    /// The store has failed or is read-only. The replay of an only replica must end all the same,
+    /// so that its partition can be read.
     Hopeless,
 }
 
@@ -178,8 +178,15 @@ impl SubjectStore {
     /// threshold of Choudhury and Hahne for shared buffers: a purge alone stops at two thirds, so
     /// the publishers and the smaller removals of other partitions go on. A partition that pauses
     /// has changes, and over half of the budget is used, so a checkpoint is due that relieves it.
-    pub(crate) fn may_remove(&self, index: &DurableIndex) -> Result<bool, Pending> {
-        let outlook = self.0.outlook.get();
+    pub(crate) fn may_remove(
+        &self,
+        index: &DurableIndex,
+        is_replicated: bool,
+    ) -> Result<bool, Pending> {
+        let outlook = match self.0.outlook.get() {
+            Outlook::Hopeless if is_replicated => Outlook::Starved,
+            outlook @ (Outlook::Normal | Outlook::Starved | Outlook::Hopeless) => outlook,
+        };
         let factor = if outlook == Outlook::Starved { STARVED_FACTOR } else { 1 };
         let budget = self.0.overlay_bytes_max.saturating_mul(factor);
         let unused = budget.saturating_sub(self.0.overlay_bytes.get());
@@ -192,6 +199,12 @@ impl SubjectStore {
             self.on_paused(state.partition);
             Err(Pending::UNSPECIFIED)
         }
+    }
+
+    /// Whether the overlays are so large that a removal may pause even in a starved shard.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        let budget = self.0.overlay_bytes_max.saturating_mul(STARVED_FACTOR);
+        self.0.overlay_bytes.get() >= budget / 3 * 2
     }
 
     pub(crate) fn set_outlook(&self, outlook: Outlook) {

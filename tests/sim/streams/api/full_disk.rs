@@ -17,6 +17,40 @@ fn exhaust(cluster: &mut Cluster) {
     }
 }
 
+/// Takes every block of the holder's disk as soon as it is free, for five seconds.
+fn keep_full(cluster: &mut Cluster) {
+    cluster.world.run_until(5 * SECOND, |world| {
+        world.machines[HOLDER].disk.set_free_space(Some(0));
+        false
+    });
+}
+
+fn start_on_full_disk(cluster: &mut Cluster) {
+    cluster.world.machines[HOLDER].disk.set_free_space(Some(0));
+    cluster.world.machines[HOLDER].start_with_shards(&mut cluster.world.sim, 1);
+    keep_full(cluster);
+}
+
+/// More keys than a starved store has memory to remove.
+const KEYS: u64 = 1500;
+
+fn bucket(max_age_seconds: u64) -> Cluster {
+    let mut cluster = Cluster::with_shards(vec![1; 3], "");
+    let mut config = on("b");
+    (config["subjects"], config["max_age"]) =
+        (json!(["s.*"]), json!(max_age_seconds * 1_000_000_000));
+    cluster.create("S", config);
+    for key in 1..=KEYS {
+        cluster.send(APP, &Message::new(&format!("s.{key:032}"), "x"));
+    }
+    cluster.run_for(20 * SECOND);
+    cluster
+}
+
+fn get_by_key(cluster: &mut Cluster, key: u64) -> Value {
+    cluster.call("STREAM.MSG.GET.S", &json!({ "last_by_subj": format!("s.{key:032}") }))
+}
+
 fn assert_serves_only_reads(cluster: &mut Cluster) {
     assert_eq!(cluster.messages("S"), 3);
     assert_eq!(cluster.ok("STREAM.MSG.GET.S", &json!({ "seq": 1 }))["message"]["seq"], 1);
@@ -88,7 +122,7 @@ fn a_read_only_stream_expires_only_what_fits_into_memory_and_is_readable() {
     }
     let left = cluster.messages("S");
     assert!((1..COUNT).contains(&left), "{left} messages are left");
-    cluster.ok("STREAM.MSG.GET.S", &json!({ "last_by_subj": format!("s.{COUNT:032}") }));
+    assert_eq!(get_by_key(&mut cluster, COUNT)["error"]["err_code"], 10037);
 
     cluster.world.machines[HOLDER].disk.set_free_space(None);
     cluster.run_for(3 * SECOND);
@@ -111,4 +145,43 @@ fn all_replicas_finish_a_purge_that_exceeds_their_memory_on_full_disks() {
     assert_eq!(erasure["error"]["err_code"], 10047, "{erasure}");
     assert_eq!(cluster.ok("STREAM.PURGE.S", &json!({ "keep": 10 }))["purged"], COUNT - 10);
     cluster.await_messages(&[10; 3]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn keys_that_expired_during_a_restart_on_a_full_disk_are_gone_and_the_others_are_readable() {
+    let mut cluster = bucket(30);
+    cluster.request(APP, &Message::new(&format!("s.{:032}", KEYS + 1), "x"));
+    cluster.kill(HOLDER);
+    cluster.run_for(12 * SECOND);
+    start_on_full_disk(&mut cluster);
+    assert_eq!(get_by_key(&mut cluster, KEYS + 1)["message"]["seq"], KEYS + 1);
+    for key in [1, KEYS] {
+        assert_eq!(get_by_key(&mut cluster, key)["error"]["err_code"], 10037, "{key}");
+    }
+    assert!(cluster.messages("S") > KEYS / 3, "the removals have exceeded the budget");
+
+    cluster.world.machines[HOLDER].disk.set_free_space(None);
+    cluster.run_for(3 * SECOND);
+    assert_eq!(cluster.messages("S"), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_purge_without_room_or_memory_leaves_its_stream_readable_also_after_a_restart() {
+    let mut cluster = bucket(0);
+    cluster.world.machines[HOLDER].disk.set_free_space(Some(0));
+    cluster.send(APP, &api("STREAM.PURGE.S", &json!({ "keep": 10 })));
+    keep_full(&mut cluster);
+    assert_eq!(get_by_key(&mut cluster, KEYS)["message"]["seq"], KEYS);
+
+    cluster.kill(HOLDER);
+    start_on_full_disk(&mut cluster);
+    assert_eq!(get_by_key(&mut cluster, KEYS)["message"]["seq"], KEYS);
+    assert_eq!(get_by_key(&mut cluster, 1)["error"]["err_code"], 10037);
+    assert!(cluster.messages("S") > KEYS / 3, "the removals have exceeded the budget");
+
+    cluster.world.machines[HOLDER].disk.set_free_space(None);
+    cluster.run_for(3 * SECOND);
+    assert_eq!(cluster.messages("S"), 10);
 }

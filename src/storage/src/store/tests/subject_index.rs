@@ -167,3 +167,70 @@ fn changes_that_had_no_room_in_the_index_need_no_rebuild_after_a_restart() {
     server.restart();
     assert_indexes(&server.partition(A), &kept);
 }
+
+#[test]
+fn a_follower_that_crashed_in_a_purge_keeps_to_the_budget_in_a_read_only_store() {
+    let (leader, mut server, follower) = leader_and_follower();
+    server.wait(Duration::from_secs(3));
+    for first in (1..=COUNT - 50).step_by(50) {
+        (first..first + 50).for_each(|seq| drop(leader.remove(seq)));
+        replicate(&leader, &follower);
+    }
+    server.run();
+    server.lose_power();
+    server.open(1).unwrap();
+    let filler = server.create(B);
+    while !server.stores[0].is_read_only() {
+        assert!(filler.totals().messages < 1000, "the WAL never runs out of room");
+        server.disk.set_free_space(Some(0));
+        append(&filler, &[0; 4096]);
+        server.commit(&filler);
+        server.wait(Duration::from_millis(50));
+    }
+    let follower = server.partition(A);
+    follower.set_replicated(true);
+    for entry in entries(&follower, follower.applied() + 1) {
+        let apply = || follower.apply(entry.index, &entry.data, &mut { u64::MAX });
+        let is_applied = (0..100).any(|_| {
+            server.disk.set_free_space(Some(0));
+            server.run();
+            apply() == Ok(Applied::Done)
+        });
+        if !is_applied {
+            break;
+        }
+    }
+    assert!(follower.totals().messages < COUNT);
+    // Without room for a checkpoint, removals get two thirds of four budgets.
+    let bytes = server.stores[0].stats().overlay_bytes;
+    assert!(bytes < 3 * server.options.subject_overlay_bytes, "the overlays take {bytes} bytes");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_memory_of_a_recovery_does_not_grow_with_the_partitions() {
+    let memory_after_restart = |count: u64| {
+        let mut server = Server::new();
+        let partitions = Vec::from_iter((1..=count).map(|id| server.create(PartitionId(id))));
+        partitions.iter().for_each(|partition| load(&mut server, partition, 1..=1000));
+        server.wait(Duration::from_secs(3));
+        for partition in &partitions {
+            (1..=10).for_each(|seq| drop(partition.remove(seq)));
+            server.disk.set_free_space(Some(24 << 10));
+            assert!(server.commit(partition));
+            server.wait(Duration::from_secs(3));
+        }
+        assert!(server.stores[0].durable.as_ref().unwrap().subjects.has_unsaved());
+        server.lose_power();
+        server.disk.set_free_space(Some(0));
+        server.open(1).unwrap();
+        let bytes = server.stores[0].durable.as_ref().unwrap().subjects.memory_bytes();
+        server.apply_all();
+        for id in 1..=count {
+            assert_indexes(&server.partition(PartitionId(id)), &Vec::from_iter(11..=1000));
+        }
+        bytes
+    };
+    let [few, many] = [4, 16].map(memory_after_restart);
+    assert!(many < 2 * few, "{few} bytes for 4 partitions, {many} for 16");
+}
