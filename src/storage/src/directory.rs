@@ -267,6 +267,8 @@ impl Directory {
         self.layout = Layout { generation: self.layout.generation + 1, shards };
         let root = &self.options.directory;
         for shard in 0..shards {
+            // Only the label's name counts, and `rebuild` syncs its directory.
+            fs.create(&self.label_path(shard), Access::Cached)?.write(0, &self.layout.header())?;
             let own: Vec<_> = logs.iter().filter(|log| log.id.shard(shards) == shard).collect();
             self.rebuild(&self.shard_directory(shard), None, &own)?;
         }
@@ -348,7 +350,8 @@ impl Directory {
         if let Some(contradiction) = self.find_contradiction(fs, self.layout)? {
             return Err(Error::corruption(&path, 0, contradiction));
         }
-        match self.write_layout(fs) {
+        let label = |shard| fs.replace(&self.label_path(shard), self.layout.header());
+        match (0..self.layout.shards).try_for_each(label).and_then(|()| self.write_layout(fs)) {
             // The next start verifies the file again.
             Err(error) if error.is_disk_full() => Ok(()),
             result => result,
@@ -398,14 +401,13 @@ impl Directory {
         }))
     }
 
-    /// Labels the shard directories, and then writes the layout file that makes them current.
+    fn label_path(&self, shard: usize) -> PathBuf {
+        self.shard_directory(shard).join(Label { shard, shards: self.layout.shards }.file_name())
+    }
+
+    /// Makes the layout's shard directories current. They must be durable, with their labels.
     fn write_layout(&self, fs: &Fs) -> Result<()> {
-        let header = FileKind::Layout.header(self.layout.generation);
-        for shard in 0..self.layout.shards {
-            let label = Label { shard, shards: self.layout.shards }.file_name();
-            fs.replace(&self.shard_directory(shard).join(label), header)?;
-        }
-        fs.replace(&self.options.directory.join(self.layout.file_name()), header)
+        fs.replace(&self.options.directory.join(self.layout.file_name()), self.layout.header())
     }
 }
 
@@ -445,6 +447,11 @@ impl Layout {
 
     fn file_name(self) -> String {
         format!("{LAYOUT}{}-{}", self.generation, self.shards)
+    }
+
+    /// The contents of the layout file, and of the labels.
+    fn header(self) -> [u8; FILE_HEADER] {
+        FileKind::Layout.header(self.generation)
     }
 
     fn name_of(self, shard: usize) -> String {

@@ -188,8 +188,11 @@ impl Manifest {
             if loaded.has_invalid_tail {
                 loaded.copy.file.truncate(loaded.copy.len)?;
             }
-            // After a process crash the copy may only be in the page cache.
-            loaded.copy.file.sync()?;
+            // After a process crash, appended transactions may only be in the page cache. A new
+            // shard's copy has none, and was synced before it got its name.
+            if loaded.sequence > 0 || loaded.has_invalid_tail {
+                loaded.copy.file.sync()?;
+            }
             is_clean &= !loaded.has_invalid_tail;
             copies[index] = Some(loaded.copy);
         }

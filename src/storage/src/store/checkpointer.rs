@@ -189,7 +189,6 @@ impl Checkpointer {
             member.abandon_capture();
         }
         self.removed.push(member);
-        self.wal.set_checkpoint_requested(true);
     }
 
     /// Advances the checkpoint, and returns its report at the end.
@@ -369,6 +368,10 @@ impl Checkpointer {
             publication.report.erased.insert(0, (log.clone(), log.erasures().requested));
         }
         publication.report.has_removals = !publication.removed.is_empty();
+        if publication.report.has_removals {
+            // A replay that found a partition's creation without its removal would bring it back.
+            self.wal.request_sync();
+        }
         publication.is_rewrite = std::mem::take(&mut self.needs_rewrite);
         let shard = &mut publication.shard;
         let needs_rewrite = publication.is_rewrite;

@@ -151,8 +151,8 @@ impl Store {
     }
 
     /// Removes a durable partition, if it exists. That survives a crash once the store
-    /// [is durable](Self::is_durable), and the next checkpoint frees its space. Soon afterwards no
-    /// file holds its data.
+    /// [is durable](Self::is_durable), which can wait for the checkpoint that frees its space. Soon
+    /// afterwards no file holds its data.
     pub fn remove(&mut self, id: PartitionId) {
         if let Some(durable) = &mut self.durable
             && let Some(member) = durable.members.remove(&id)

@@ -10,6 +10,7 @@
 //! - in a pause, if the checkpoint frees 8 MiB of segments, as after a purge, or if the subject
 //!   index has a merge to continue or a run to save;
 //! - on request, for example for a snapshot, an erasure or a shutdown;
+//! - for a removed partition, at most five times a second;
 //! - on a full disk, after 256 KiB of WAL growth, or at once if the checkpoint can free space;
 //! - in a pause on a full disk, if the last checkpoint left 256 KiB of entries uncovered, and the
 //!   partition with the oldest entry has changed since.
@@ -42,8 +43,8 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// After this many incomplete checkpoints in a row, the cause is more than a slow sync or a reserve
 /// that has yet to be released.
 const INCOMPLETE_MAX: u32 = 10;
-/// How many checkpoints for erasures may run in the pause between two scrubs of the WAL. One
-/// erasure takes several checkpoints, so they must be more frequent than scrubs.
+/// How many checkpoints for erasures or removals may run in the pause between two scrubs of the
+/// WAL. One erasure takes several checkpoints, so they must be more frequent than scrubs.
 const CHECKPOINTS_PER_PAUSE: u32 = 5;
 /// An early checkpoint that only recycles files waits for this fraction of the checkpoint interval.
 const EARLY_INTERVAL_FRACTION: u32 = 4;
@@ -64,6 +65,8 @@ pub(super) struct Schedule {
     not_before: Option<Time>,
     /// When the last checkpoint ended.
     ended_at: Option<Time>,
+    /// When the last checkpoint ended that removed a partition.
+    removed_at: Option<Time>,
     /// How many bytes the partitions had appended to the WAL when we last looked.
     appended_bytes: u64,
     /// When we last saw `appended_bytes` grow.
@@ -309,14 +312,28 @@ impl Durable {
             || (!self.is_busy() && !schedule.is_closing && self.subjects.can_catch_up())
             || (schedule.changed_at.is_some() && self.is_full() && self.can_free_space());
         let due = if is_urgent {
-            Time::ZERO
+            Some(Time::ZERO)
         } else if self.wal.is_erasure_waiting() {
             let pause = self.erasure_pause() / CHECKPOINTS_PER_PAUSE;
-            schedule.ended_at.map_or(Time::ZERO, |at| at + pause)
+            Some(schedule.ended_at.map_or(Time::ZERO, |at| at + pause))
         } else {
-            schedule.changed_at? + self.checkpoint_interval()
+            schedule.changed_at.map(|at| at + self.checkpoint_interval())
         };
+        let due = due.into_iter().chain(self.removal_due_at()).min()?;
         Some(due.max(schedule.not_before.unwrap_or(Time::ZERO)))
+    }
+
+    /// When the removed partitions get their checkpoint, if there are any.
+    ///
+    /// A lone removal frees its space at once, and those that follow it share checkpoints.
+    /// Otherwise a client that deletes 500 streams would keep every shard checkpointing.
+    fn removal_due_at(&self) -> Option<Time> {
+        self.checkpointer.has_removals().then(|| match self.schedule.removed_at {
+            Some(at) if !self.schedule.is_closing && !self.is_full() => {
+                at + self.options.erasure_pause / CHECKPOINTS_PER_PAUSE
+            }
+            Some(_) | None => Time::ZERO,
+        })
     }
 
     /// Whether a checkpoint on a full disk may release a file. One that only saves the progress of
@@ -337,7 +354,7 @@ impl Durable {
     /// full, or tight, for the rest of the checkpoint interval. Entries that fill less than a file
     /// do not justify another checkpoint.
     fn may_cover_needed_files(&self) -> bool {
-        // The partition may have been removed since, which requests a checkpoint anyway.
+        // The partition may have been removed since, which starts a checkpoint anyway.
         let oldest = self.schedule.oldest_needed.and_then(|id| self.members.get(&id));
         !self.is_busy()
             && self.schedule.needed_bytes >= self.options.wal_file_bytes_min
@@ -396,7 +413,8 @@ impl Durable {
     fn begin_checkpoint(&mut self) {
         let is_periodic = !self.is_loaded()
             && !self.wal.is_checkpoint_requested()
-            && !self.wal.is_erasure_waiting();
+            && !self.wal.is_erasure_waiting()
+            && !self.checkpointer.has_removals();
         self.schedule.began_full = self.is_full();
         self.segments.on_checkpoint_begun();
         let schedule = &mut self.schedule;
@@ -421,6 +439,9 @@ impl Durable {
         let limit =
             if self.is_full() { self.space.checkpoint_bytes() } else { self.checkpoint_growth() };
         self.schedule.ended_at = Some(now);
+        if report.has_removals {
+            self.schedule.removed_at = Some(now);
+        }
         let is_incomplete = report.is_partial || !report.is_published;
         self.schedule.incomplete =
             if is_incomplete { self.schedule.incomplete.saturating_add(1) } else { 0 };
@@ -477,10 +498,7 @@ impl Durable {
 
     /// Requests another checkpoint for the work that the last checkpoint has left undone.
     fn repeat_requests(&self, logs: &[Log]) {
-        if logs.iter().any(Log::is_urgent)
-            || self.checkpointer.has_removals()
-            || self.checkpointer.is_rewriting()
-        {
+        if logs.iter().any(Log::is_urgent) || self.checkpointer.is_rewriting() {
             self.wal.set_checkpoint_requested(true);
         }
         if logs.iter().any(Log::has_unpublished_erasure) {

@@ -101,7 +101,11 @@ impl Wal {
         recovered: &mut Recovered,
     ) -> Result<Self> {
         let rewrite = recovered.unconfirmed().rewrite(io)?;
-        io.fs().sync_directory(&recovered.location.directory)?;
+        // After a process crash, the name of the newest file may not be durable. The name of file 1
+        // was durable before any manifest referred to this WAL.
+        if recovered.files.last().is_some_and(|file| file.number > 1) {
+            io.fs().sync_directory(&recovered.location.directory)?;
+        }
         let mut used = std::mem::take(&mut recovered.files);
         let end = recovered.end;
         // Files after the end of the log are ready for later blocks.

@@ -14,6 +14,7 @@ mod resources;
 mod stalls;
 mod subject_index;
 mod sync_interval;
+mod syncs;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -297,11 +297,12 @@ impl Log {
         self.release_deferred(&mut state);
     }
 
-    /// Removes the partition. Later writes are ignored.
+    /// Removes the partition. Later writes are ignored. No response waits for the record, so a
+    /// series of removals shares its writes.
     pub(crate) fn remove(&self) {
         let mut state = self.0.state.borrow_mut();
         let mark = state.mark;
-        self.submit(&mut state, Kind::Remove, Bytes::new(), mark, Urgency::Sync);
+        self.submit(&mut state, Kind::Remove, Bytes::new(), mark, Urgency::Delay);
         drop(state);
         self.forget();
     }
