@@ -50,7 +50,8 @@ pub trait MessageBus {
     /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
     /// Says that a request has added all its subscriptions. If its response to `reply` must wait
-    /// until other shards and servers know of them, that wait begins now.
+    /// until other shards and servers know of them, that wait begins now. It is over at once if
+    /// they know of all subscriptions already.
     ///
     /// Only the wrapper that JetStream puts around the shard's bus overrides this method.
     fn begin_barrier(&mut self, _account: AccountId, _reply: &[u8]) {}

@@ -287,6 +287,14 @@ pub(super) fn create(
         Some(slot) => {
             let consumer = &stream.consumers[slot];
             if *consumer.config == config {
+                // Every MQTT client that returns repeats this request. Its response waits for a new
+                // barrier only if an unacknowledged delivery may be on its way to the previous
+                // connection, whose shard must return that message before newer ones are sent.
+                if consumer.state.pending_count() == 0
+                    && let Some(reply) = &request.message.reply
+                {
+                    bus.begin_barrier(request.message.account, reply);
+                }
                 return json_response(&ConsumerInfo::new(stream, core, bus, slot));
             }
             if action == Action::Create {

@@ -10,7 +10,8 @@
 //! that publishes as soon as it has the response must find those subscriptions in place. So such a
 //! response is held back until a *barrier* completes: a round trip through all shards and routes,
 //! after which those shards and servers know of the subscriptions. A stream subscribes for its first
-//! consumer before the creation has committed, so that barrier runs during the commit.
+//! consumer before the creation has committed, so that barrier runs during the commit. Its further
+//! consumers add no subscription, and rely on the same barrier.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,7 +59,7 @@ pub(super) struct Inbound {
     /// How long its response may wait for a [barrier](Responses::reply_after_barrier), if it needs
     /// one.
     pub(super) barrier: Option<Duration>,
-    /// The number of that barrier, if the handler has begun it ahead of the response.
+    /// The number of that barrier, if it has begun ahead of the response. It may have completed.
     pub(super) early_barrier: Option<u32>,
     /// The push consumer that the request has created. It delivers nothing until the response has
     /// been published, so that no message overtakes the response.
@@ -97,6 +98,9 @@ struct Barriers {
     held: BTreeMap<u32, Vec<HeldReply>>,
     /// The barriers that the shard has yet to start: at most one of each scope.
     unstarted: Vec<(u32, BarrierScope)>,
+    /// A barrier through all shards and routes since which no stream has subscribed to anything.
+    /// It may have completed.
+    covering: Option<u32>,
     last_number: u32,
 }
 
@@ -110,6 +114,13 @@ impl Barriers {
         self.unstarted.push((self.last_number, scope));
         self.held.entry(self.last_number).or_default();
         self.last_number
+    }
+
+    /// The number of a barrier that covers the streams' subscriptions so far.
+    fn cover_subscriptions(&mut self) -> u32 {
+        let number = self.covering.unwrap_or_else(|| self.begin(BarrierScope::Routes));
+        self.covering = Some(number);
+        number
     }
 }
 
@@ -202,7 +213,7 @@ impl Responses {
                     let reply = HeldReply { caller, outcome, payload, deadline, waiter };
                     match self.barriers.held.get_mut(&number) {
                         Some(waiting) => waiting.push(reply),
-                        // The early barrier has completed during the commit.
+                        // The early barrier has completed.
                         None => self.relayed.extend(reply.send(transport)),
                     }
                 }
@@ -294,6 +305,7 @@ impl MessageBus for Intercept<'_> {
     }
 
     fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId {
+        self.barriers.covering = None;
         self.bus.subscribe(key, id)
     }
 
@@ -304,7 +316,7 @@ impl MessageBus for Intercept<'_> {
     fn begin_barrier(&mut self, account: AccountId, reply: &[u8]) {
         let found = id_of(self.prefix, account, reply).and_then(|id| self.inbound.get_mut(&id));
         if let Some((inbound, _)) = found.filter(|(inbound, _)| inbound.barrier.is_some()) {
-            inbound.early_barrier = Some(self.barriers.begin(BarrierScope::Routes));
+            inbound.early_barrier = Some(self.barriers.cover_subscriptions());
         }
     }
 

@@ -28,6 +28,36 @@ fn the_response_to_a_creation_precedes_the_first_delivery() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_consumer_waits_for_other_servers_only_after_a_subscription_or_a_delivery() {
+    let mut cluster = Cluster::with_shards(vec![1; 3], "");
+    for stream in ["S", "T"] {
+        cluster.create(stream, on("b"));
+    }
+    cluster.put_durable("S", "FIRST", json!({}));
+    let waits_for_c = |cluster: &mut Cluster, stream: &str, name: &str| {
+        let (from, to) = (cluster.world.machines[2].ip, cluster.world.machines[1].ip);
+        cluster.world.sim.world().partition_one_way(from, to);
+        let config = json!({ "durable_name": name, "ack_policy": "explicit" });
+        let body = json!({ "stream_name": stream, "config": config });
+        let began = cluster.world.now();
+        let response =
+            cluster.request(APP, &api(&format!("CONSUMER.CREATE.{stream}.{name}"), &body));
+        assert_eq!(response.json()["name"], name);
+        let has_waited = cluster.world.now() > began + PROPAGATION;
+        cluster.world.sim.world().heal(from, to);
+        cluster.run_for(FAILOVER);
+        has_waited
+    };
+    assert!(!waits_for_c(&mut cluster, "S", "SECOND"));
+    assert!(!waits_for_c(&mut cluster, "S", "FIRST"));
+    assert!(waits_for_c(&mut cluster, "T", "FIRST"));
+    cluster.store("S", 1, "x");
+    cluster.request(APP, &api("CONSUMER.MSG.NEXT.S.FIRST", &json!(1)));
+    assert!(waits_for_c(&mut cluster, "S", "FIRST"));
+}
+
+#[test]
 fn a_get_with_a_domain_prefix_is_told_that_no_replica_serves_it() {
     let mut cluster = Cluster::start(3, "domain: hub");
     cluster.create("S", json!({ "num_replicas": 3, "allow_direct": true }));
