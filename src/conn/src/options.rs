@@ -223,6 +223,15 @@ impl EngineOptions {
         self.jetstream.as_ref().is_some_and(is_standalone)
     }
 
+    /// Whether routes, gateways or leaf nodes can connect this server to others.
+    #[must_use]
+    pub fn has_peers(&self) -> bool {
+        !self.cluster_name.is_empty()
+            || self.gateways.is_some()
+            || self.leafnodes.is_some()
+            || self.has_hubs
+    }
+
     /// The part of the memory budget of each of `shards` shards. Only JetStream sets a budget.
     #[must_use]
     pub fn memory_share(&self, shards: usize) -> MemoryShare {

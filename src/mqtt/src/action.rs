@@ -25,6 +25,8 @@ pub struct Env<'a> {
     pub account: AccountId,
     /// The JetStream domain of the account's streams; empty for none.
     pub domain: &'a str,
+    /// Whether routes, gateways or leaf nodes can connect this server to others.
+    pub has_peers: bool,
     /// The current options.
     pub options: &'a Options,
     /// The state that the sessions of this shard share.

@@ -117,8 +117,8 @@ impl Node {
 
     /// Subscribes to responses, once per account.
     ///
-    /// One subscription gets the responses to this shard's requests. The other gets the PubAck of
-    /// every session that any shard or server saves, which shows that a client has connected there.
+    /// One subscription gets the responses to this shard's requests. The other gets the PubAcks of
+    /// the sessions that any shard or server saves, which show that a client has connected there.
     pub fn listen(&mut self, shard: ShardId, account: AccountId, actions: &mut Vec<Action>) {
         if self.is_listening(account) {
             return;

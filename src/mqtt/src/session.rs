@@ -281,11 +281,18 @@ impl Session {
 
     /// Persists the record, unless another connection has changed it.
     pub(crate) fn save(&mut self, env: &mut Env<'_>) {
-        let reply = self.requests.begin(env, Purpose::Step(Step::SaveRecord), 0);
+        let mut reply = self.requests.begin(env, Purpose::Step(Step::SaveRecord), 0);
         // Put the token `SP` and the session's hash in place of the usual token `AN`. Other servers
         // subscribe to such reply subjects, so the PubAck also tells them that this connection has
-        // taken over the session.
-        let reply = reply.replace(".AN.", &format!(".SP.{}.", self.hash));
+        // taken over the session. It reaches every shard too, but the registry decides their
+        // takeovers, and they only need to hear of a new session (`Node::on_session_started`).
+        let is_new = matches!(
+            self.phase,
+            Phase::Connecting(Handshake::Saving { session_present: false, .. })
+        );
+        if env.has_peers || is_new {
+            reply = reply.replace(".AN.", &format!(".SP.{}.", self.hash));
+        }
         let request = Request::Store {
             subject: self.record_subject(env.domain),
             headers: vec![(EXPECTED_SEQUENCE, self.record_seq.to_string().into())],

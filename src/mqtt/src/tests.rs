@@ -66,6 +66,7 @@ struct Rig {
     session: Session,
     now: Time,
     account: AccountId,
+    has_peers: bool,
     options: Options,
     node: Node,
     link: Box<MqttLink>,
@@ -88,6 +89,7 @@ impl Rig {
             session: Session::connect(&connect, &options(), &node, &mut secrets).unwrap(),
             now: Time::from_nanos(1_000_000_000),
             account: AccountId::GLOBAL,
+            has_peers: true,
             options: options(),
             node,
             link: Box::default(),
@@ -126,6 +128,7 @@ impl Rig {
             conn: conn(0, 7),
             account: self.account,
             domain: "",
+            has_peers: self.has_peers,
             options: &self.options,
             node: &mut self.node,
             link: Some(&mut self.link),
@@ -404,6 +407,33 @@ fn only_a_later_foreign_record_replaces_an_accepted_session() {
         let reply = Reply::of(&rig.response("a", &json!({ "seq": seq })));
         rig.call(|session, env| session.on_foreign_record(env, &reply));
         assert_eq!(rig.actions.contains(&Action::Close(Close::Replaced)), is_replaced);
+    }
+}
+
+#[test]
+fn a_lone_server_tells_its_other_shards_only_of_new_sessions() {
+    let (persistent, clean) = (json!({ "id": "dev" }), json!({ "id": "dev", "clean": true }));
+    for (has_peers, record, expected) in [
+        (true, &persistent, [true, true]),
+        (false, &persistent, [false, false]),
+        (false, &clean, [true, false]),
+    ] {
+        let mut rig = Rig::loading(CONNECT, &mut Registry::default());
+        rig.has_peers = has_peers;
+        rig.respond(LOAD, &stored_record(record));
+        let mut announced = Vec::new();
+        let mut finish = |rig: &mut Rig| {
+            while let Some((request, reply)) = rig.requests.pop_front() {
+                if request.name().starts_with(SAVE) {
+                    announced.push(reply.contains(".SP."));
+                }
+                rig.respond_to(&reply, &json!({ "seq": 5 }));
+            }
+        };
+        finish(&mut rig);
+        rig.subscribe("a", Qos::AtMostOnce);
+        finish(&mut rig);
+        assert_eq!(announced, expected, "{has_peers}, {record}");
     }
 }
 

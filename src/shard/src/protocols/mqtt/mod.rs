@@ -139,6 +139,7 @@ impl MqttDriver<'_> {
             conn: ConnId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) },
             account,
             domain: self.cx.options.mqtt_domain(account),
+            has_peers: self.cx.options.has_peers(),
             options: &self.cx.options.mqtt.as_ref()?.sessions,
             node: &mut self.services.mqtt.node,
             link: self.conns.links.at_mut(slot).and_then(MqttAdapter::link_of),
