@@ -29,6 +29,8 @@ pub struct Deflate {
     decompress: Option<Decompress>,
     /// The message to compress. The caller fills this before it calls `deflate`.
     pub(super) uncompressed: Vec<u8>,
+    /// Keeps its length between messages. `compress_vec` would zero all of its spare capacity for
+    /// each, which after one long message takes longer than compressing a short one.
     compressed: Vec<u8>,
     /// The latest messages, oldest first.
     recent: VecDeque<Recent>,
@@ -72,18 +74,19 @@ impl Deflate {
         let compress =
             self.compress.get_or_insert_with(|| Compress::new(Compression::fast(), false));
         compress.reset();
-        self.compressed.clear();
-        // One call must have room for all output. If it has not, miniz_oxide's next call returns
-        // what was left over without flushing the rest, which looks just like a finished flush.
-        // DEFLATE's fixed codes take at most 9 bits for a byte.
+        // One call must have room for all output. Another crate in the build can make flate2 use
+        // miniz_oxide, whose next call would return what was left over without flushing the rest.
+        // That looks just like a finished flush. DEFLATE's fixed codes take at most 9 bits for a
+        // byte.
         let len = self.uncompressed.len();
-        self.compressed.reserve(len + len / 8 + 1024);
-        compress
-            .compress_vec(&self.uncompressed, &mut self.compressed, FlushCompress::Sync)
-            .ok()?;
-        let is_whole =
-            compress.total_in() == len as u64 && self.compressed.len() < self.compressed.capacity();
-        self.compressed.strip_suffix(&TAIL).filter(|_| is_whole).map(<[u8]>::len)
+        let room = len + len / 8 + 1024;
+        if self.compressed.len() < room {
+            self.compressed.resize(room, 0);
+        }
+        compress.compress(&self.uncompressed, &mut self.compressed, FlushCompress::Sync).ok()?;
+        let written = usize::try_from(compress.total_out()).ok()?;
+        let is_whole = compress.total_in() == len as u64 && written < self.compressed.len();
+        self.compressed[..written].strip_suffix(&TAIL).filter(|_| is_whole).map(<[u8]>::len)
     }
 
     /// Decompresses a message into `uncompressed`. Fails if it exceeds `max` bytes.
@@ -128,7 +131,7 @@ impl Deflate {
     /// Releases excess capacity after a large message.
     pub(super) fn trim(&mut self) {
         self.uncompressed.clear();
-        self.compressed.clear();
+        self.compressed.truncate(KEPT_MAX);
         self.uncompressed.shrink_to(KEPT_MAX);
         self.compressed.shrink_to(KEPT_MAX);
     }

@@ -401,18 +401,26 @@ impl WebSocket {
         wire: &mut Vec<u8>,
     ) {
         self.take_output(wire);
+        let mut slices = unsealed.into_iter().peekable();
+        let Some(first) = slices.next() else { return };
+        // A busy queue hands over one full block at a time, which need not be gathered.
+        if !self.compresses && slices.peek().is_none() {
+            return self.write_message(BINARY, first, wire);
+        }
         let buffer = &mut deflate.uncompressed;
         buffer.clear();
-        unsealed.into_iter().for_each(|slice| buffer.extend_from_slice(slice));
-        if buffer.is_empty() {
-            return;
-        }
+        std::iter::once(first).chain(slices).for_each(|slice| buffer.extend_from_slice(slice));
         let compresses = self.compresses && buffer.len() > COMPRESSED_MIN;
-        let (mut first, payload) = match compresses.then(|| deflate.deflate(self.account)).flatten()
-        {
-            Some(compressed) => (BINARY | COMPRESSED, compressed),
-            None => (BINARY, &deflate.uncompressed[..]),
-        };
+        match compresses.then(|| deflate.deflate(self.account)).flatten() {
+            Some(compressed) => self.write_message(BINARY | COMPRESSED, compressed, wire),
+            None => self.write_message(BINARY, &deflate.uncompressed, wire),
+        }
+        deflate.trim();
+    }
+
+    /// Appends the frames of a message, or none if it is empty. `first` has the opcode and the
+    /// compression bit.
+    fn write_message(&mut self, mut first: u8, payload: &[u8], wire: &mut Vec<u8>) {
         let count = payload.len().div_ceil(self.frame_max);
         for (at, fragment) in payload.chunks(self.frame_max).enumerate() {
             let last = if at + 1 == count { FINAL } else { 0 };
@@ -422,7 +430,6 @@ impl WebSocket {
             // continuations.
             first = 0;
         }
-        deflate.trim();
     }
 
     /// Appends the pending handshake response and Pong frames.
