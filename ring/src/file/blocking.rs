@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::io::{ReadWriteFlags, preadv2};
+use rustix::io::{ReadWriteFlags, pread, preadv2, retry_on_intr};
 
 use super::{
     Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, PAGE, Pages, Preallocation,
@@ -72,6 +72,10 @@ impl Disk for LocalDisk {
 
     fn read_at(&self, file: File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno> {
         read(file, at, bytes).map_err(errno)
+    }
+
+    fn read_to_vec(&self, file: File, at: u64, len: usize) -> Result<Vec<u8>, Errno> {
+        read_to_vec(file, at, len).map_err(errno)
     }
 
     fn read_cached(&self, file: File, at: u64, bytes: &mut [u8]) -> usize {
@@ -197,6 +201,24 @@ fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
         }
     }
     Ok(filled)
+}
+
+fn read_to_vec(file: File, at: u64, len: usize) -> io::Result<Vec<u8>> {
+    let file = borrow(file)?;
+    let mut bytes = Vec::with_capacity(len);
+    while bytes.len() < len {
+        pacing::offer_cpu();
+        let filled = bytes.len();
+        let step = &mut bytes.spare_capacity_mut()[..STEP.min(len - filled)];
+        let read = || pread(&*file, &mut *step, at + filled as u64).map(|(read, _)| read.len());
+        let count = retry_on_intr(read)?;
+        if count == 0 {
+            break;
+        }
+        // SAFETY: `pread` has initialized the first `count` bytes of the spare capacity.
+        unsafe { bytes.set_len(filled + count) };
+    }
+    Ok(bytes)
 }
 
 /// Reads only what is in the page cache, and returns 0 on any error. See [`Disk::read_cached`].

@@ -354,6 +354,18 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// The OS error.
     fn read_at(&self, file: File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno>;
 
+    /// Reads `len` bytes, or up to the end of the file, into a new buffer with that capacity. The
+    /// local disk does not zero the buffer first.
+    ///
+    /// # Errors
+    /// The OS error.
+    fn read_to_vec(&self, file: File, at: u64, len: usize) -> Result<Vec<u8>, Errno> {
+        let mut bytes = vec![0; len];
+        let count = self.read_at(file, at, &mut bytes)?;
+        bytes.truncate(count);
+        Ok(bytes)
+    }
+
     /// Fills `bytes` from the page cache without waiting for the disk, and returns the count.
     ///
     /// The read ends at the first page that is not cached. The count is 0 after any error, and on a

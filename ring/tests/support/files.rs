@@ -189,6 +189,14 @@ pub(crate) fn files_grow_shrink_and_move<W: World>(mut harness: Harness<W>) {
     let (file, size) =
         harness.open(FileOp::CreateEmpty { path: from.clone(), access: Access::Random });
     assert_eq!((size, disk.write_at(file.id(), 2, b"abc")), (0, Ok(())));
+    // The local disk reads this in several steps.
+    let long: Vec<u8> = (0..251).cycle().take(600_000).collect();
+    assert_eq!(disk.write_at(file.id(), 5, &long), Ok(()));
+    for (at, len, expected) in
+        [(5, 599_999, &long[..599_999]), (6, 700_000, &long[1..]), (700_000, 1, &[]), (5, 0, &[])]
+    {
+        assert!(disk.read_to_vec(file.id(), at, len).unwrap() == expected, "{len} bytes at {at}");
+    }
     for until in [WriteBack::Started, WriteBack::Completed] {
         assert_eq!(disk.write_back(file.id(), 2..1 << 20, until), Ok(()));
     }

@@ -5,6 +5,7 @@
 //! subscription that matched, and `Subscription` turns that id into its meaning: an API request, an
 //! acknowledgement, a publish to the stream in slot 3, and so on.
 
+use bytes::Bytes;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::report::Step;
@@ -109,6 +110,11 @@ pub trait MessageBus {
     fn count_replicated(&mut self, _account: AccountId, _messages: u64, _bytes: u64) {}
     /// Publishes a message.
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome;
+    /// Like [`publish`](Self::publish), for a message whose body is all of `body`. A shard sends it
+    /// from there, without a copy.
+    fn publish_shared(&mut self, message: &Message<'_>, _body: &Bytes) -> PublishOutcome {
+        self.publish(message)
+    }
     /// Like [`publish`](Self::publish), with `body` in place of the message's own. A shard copies
     /// the pieces straight into the buffer from which it sends.
     fn publish_gathered(&mut self, message: &Message<'_>, body: &Gather) -> PublishOutcome {
@@ -164,6 +170,18 @@ pub(crate) fn publish(
 ) -> PublishOutcome {
     let message = message(to, reply, header_len, body);
     message.map_or(PublishOutcome::NoInterest, |message| bus.publish(&message))
+}
+
+/// Like [`publish`], for a body that the recipients' queues may keep.
+pub(crate) fn publish_shared(
+    bus: &mut dyn MessageBus,
+    to: Destination<'_>,
+    reply: Option<&[u8]>,
+    header_len: u32,
+    body: &Bytes,
+) -> PublishOutcome {
+    let message = message(to, reply, header_len, body);
+    message.map_or(PublishOutcome::NoInterest, |message| bus.publish_shared(&message, body))
 }
 
 /// Like [`publish`], for a body in pieces, without headers or a reply subject.

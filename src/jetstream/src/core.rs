@@ -37,6 +37,7 @@ use super::json::{self, Stamp};
 use super::ledger::Ledger;
 use super::margin::Margin;
 use super::operation::GatedBus;
+use super::outbox::BodyBuf;
 use super::quotas::Quotas;
 use super::refusals::Refusals;
 use super::shortage::Shortages;
@@ -111,7 +112,7 @@ pub(crate) struct Core {
     pub(crate) upstream_owners: Slab<u32>,
     /// Reusable buffers for outgoing messages and for the last body read.
     pub(crate) scratch: Vec<u8>,
-    pub(crate) body: Vec<u8>,
+    pub(crate) body: BodyBuf,
     /// The state of the shard's disk.
     pub(crate) health: Health,
     /// Limits what is written while that disk is full.
@@ -229,7 +230,7 @@ impl Core {
             refusals: Refusals::default(),
             upstream_owners: Slab::new(),
             scratch: Vec::new(),
-            body: Vec::new(),
+            body: BodyBuf::Reused(Vec::new()),
             health: Health::Ok,
             margin: Margin::default(),
             shortages: Shortages::default(),

@@ -157,7 +157,12 @@ impl MailboxDriver<'_> {
             .traced
             .map(|traced| self.trace_recorder().trace_for_shard(from, traced, message));
         let message = Message { traced, ..*message };
-        let outcome = self.pipeline().fan_out(batched.source.publisher, false, &message);
+        let block = batched.long_body.map(|body| body.to_block(&mut self.conns.links.pool));
+        let shared = Message { block: block.as_ref(), ..message };
+        let outcome = self.pipeline().fan_out(batched.source.publisher, false, &shared);
+        if let Some(block) = block {
+            self.conns.links.pool.recycle_shared(block);
+        }
         self.trace_recorder().close_trace(traced);
         let redirected = self.redirect_unserved(from, batched, &outcome);
         let is_unanswered = outcome.delivery.has_no_recipient() && !redirected;
@@ -202,7 +207,7 @@ impl MailboxDriver<'_> {
             let is_stranded = outcome.is_stranded(group);
             let origin = if is_stranded { message.origin.stranded() } else { message.origin };
             let message = Message { origin, ..message };
-            let batched = &BatchedMessage { source: batched.source, message };
+            let batched = &BatchedMessage { message, ..*batched };
             if names(groups).any(|name| name == group)
                 && self.pipeline().deliver_to_departed(&message, group)
             {
@@ -228,7 +233,7 @@ impl MailboxDriver<'_> {
 
     /// Notifies the publisher's shard that its request had no responder here.
     fn report_no_responders(&mut self, batched: &BatchedMessage<'_>, id: RequestId) {
-        let BatchedMessage { source, message } = batched;
+        let BatchedMessage { source, message, .. } = batched;
         let Some(reply) = message.reply else { return };
         let request = UnansweredRequest {
             publisher: source.publisher,

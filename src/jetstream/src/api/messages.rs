@@ -21,6 +21,7 @@ use ringmesh_base::api::JsOp;
 use ringmesh_base::backup::Record;
 use ringmesh_base::mqtt::FOLLOWING_HEADER;
 use ringmesh_base::subject;
+use ringmesh_routing::outbound::ADOPTED_BYTES_MIN;
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::{ChangeId, Meta, Pending, Scan};
 use serde::{Deserialize, Serialize};
@@ -33,7 +34,7 @@ use crate::date::Date;
 use crate::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::json::{self, Stamp};
 use crate::operation::GatedBus;
-use crate::outbox::Outgoing;
+use crate::outbox::{BodyBuf, Outgoing};
 use crate::refusals;
 use crate::stream::Stream;
 use crate::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
@@ -131,9 +132,6 @@ const RESULTS_MAX: usize = 1024;
 const BATCH_MAX: usize = 32_768;
 /// The default and maximum bytes per batch.
 const BYTES_MAX: usize = 64 << 20;
-
-/// A response buffer up to this size is kept for the next response.
-const RECYCLED_BYTES_MAX: usize = 64 << 10;
 
 /// The effort to spend on searching for the next match at once. If that is not enough, the search
 /// continues in the background, in steps.
@@ -506,7 +504,7 @@ impl Stream {
     }
 
     /// Encodes a message with its stream metadata headers. In a batch they include the number of
-    /// pending messages and the previous sequence. The response takes over the buffer `scratch`.
+    /// pending messages and the previous sequence. A short response takes over `scratch`.
     fn encode_message(
         &self,
         scratch: &mut Vec<u8>,
@@ -515,9 +513,10 @@ impl Stream {
         progress: Option<(u64, u64)>,
     ) -> Encoded {
         let Meta { subject, seq, .. } = found.stored;
-        let mut body = std::mem::take(scratch);
+        let is_long = found.body.len() >= ADOPTED_BYTES_MIN;
+        let mut body = if is_long { Vec::new() } else { std::mem::take(scratch) };
         body.clear();
-        body.reserve(found.body.len() + 256);
+        body.reserve(found.body.len() + self.config.name.len() + subject.len() + 256);
         let mut header_len = 0;
         if !no_headers {
             header_len = extend_headers(&mut body, found.headers(), |lines| {
@@ -536,6 +535,7 @@ impl Stream {
         }
         body.extend_from_slice(found.payload());
         body.extend_from_slice(b"\r\n");
+        let body = if is_long { BodyBuf::Shared(body.into()) } else { BodyBuf::Reused(body) };
         Encoded { header_len, body }
     }
 
@@ -556,7 +556,7 @@ impl Stream {
             bus.send(to, *header_len, body);
             return false;
         };
-        let message = Outgoing { to, reply: None, header_len: *header_len, body };
+        let message = Outgoing { to, reply: None, header_len: *header_len, body: body.as_body() };
         bus.send_visible(visible, message) == PublishOutcome::Slow
     }
 }
@@ -565,14 +565,14 @@ impl Stream {
 struct Encoded {
     header_len: u32,
     /// Headers, payload and CR LF.
-    body: Vec<u8>,
+    body: BodyBuf,
 }
 
 impl Encoded {
-    /// Keeps the buffer for the next response, unless a large message has grown it.
+    /// Keeps the buffer of a short response for the next.
     fn recycle(self, core: &mut Core) {
-        if self.body.capacity() <= RECYCLED_BYTES_MAX {
-            core.scratch = self.body;
+        if let BodyBuf::Reused(buffer) = self.body {
+            core.scratch = buffer;
         }
     }
 }
@@ -580,7 +580,8 @@ impl Encoded {
 /// Encodes a status message. `lines` are complete header lines.
 fn encode_status(status: &str, lines: &str) -> Encoded {
     let body = format!("NATS/1.0 {status}\r\n{lines}\r\n\r\n").into_bytes();
-    Encoded { header_len: u32::try_from(body.len() - 2).expect("a status is short"), body }
+    let header_len = u32::try_from(body.len() - 2).expect("a status is short");
+    Encoded { header_len, body: BodyBuf::Reused(body) }
 }
 
 /// Encodes the end-of-batch status.

@@ -33,7 +33,7 @@ use crate::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
 use crate::jobs::{MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::json::{self, Stamp};
 use crate::operation::GatedBus;
-use crate::outbox::{Outgoing, Position};
+use crate::outbox::{Body, Outgoing, Position};
 use crate::quotas::{Permit, Resource};
 use crate::refusals;
 use crate::stream::Stream;
@@ -347,8 +347,12 @@ impl Snapshot {
             let reply = format!("{}{}.{}", self.ack_prefix, chunk.len(), self.sent);
             let body = [chunk, b"\r\n"].concat();
             let to = Destination::response(self.account, &self.deliver);
-            let message =
-                Outgoing { to, reply: Some(reply.as_bytes()), header_len: 0, body: &body };
+            let message = Outgoing {
+                to,
+                reply: Some(reply.as_bytes()),
+                header_len: 0,
+                body: Body::Borrowed(&body),
+            };
             if bus.send_visible(visible, message) == PublishOutcome::Slow {
                 self.compressed.drain(..used);
                 return Ok(Step::Blocked(Some(core.now + SLOW_BACKOFF)));
@@ -381,7 +385,8 @@ impl Snapshot {
         if !self.compressed.is_empty() {
             self.compressed.extend_from_slice(b"\r\n");
             let to = Destination::response(self.account, &self.deliver);
-            let message = Outgoing { to, reply: None, header_len: 0, body: &self.compressed };
+            let message =
+                Outgoing { to, reply: None, header_len: 0, body: Body::Borrowed(&self.compressed) };
             bus.send_visible(visible, message);
         }
         Ok(Step::Done)

@@ -48,7 +48,7 @@ use crate::bus::{Destination, Subscription};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::error::{ApiError, Cause, HEADERS_TOO_LARGE, MESSAGE_TOO_LARGE};
 use crate::operation::GatedBus;
-use crate::outbox::Outgoing;
+use crate::outbox::{Body, Outgoing};
 use crate::quotas::{Permit, Resource};
 use crate::stream::bodies::{LoadedMessage, Wait};
 use crate::stream::headers::{extend_headers, line, number};
@@ -606,7 +606,12 @@ impl Consumer {
         let inbox = dead.inbox.as_ref().expect("the consumer is subscribed");
         let reply = format!("{inbox}{seq}.{}", failure.at.unix_nanos());
         let to = Destination::new(Principal::Delivery, log.account, &subject);
-        bus.request(Outgoing { to, reply: Some(reply.as_bytes()), header_len, body: &body });
+        bus.request(Outgoing {
+            to,
+            reply: Some(reply.as_bytes()),
+            header_len,
+            body: Body::Borrowed(&body),
+        });
         dead.start(seq, body.len() - "\r\n".len(), core.now);
         Ok(())
     }

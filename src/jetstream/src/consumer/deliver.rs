@@ -19,7 +19,6 @@
 //!
 //! With `ringmesh.order_by`, a consumer has `state.keys`. The later messages of a busy key wait.
 
-use std::borrow::Cow;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ use super::{Announcement, Consumer, Pick, StreamRef};
 use crate::bus::{Destination, PublishOutcome};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
-use crate::outbox::Outgoing;
+use crate::outbox::{Body, Outgoing};
 use crate::quotas::Resource;
 use crate::refusals;
 use crate::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
@@ -359,7 +358,7 @@ impl Consumer {
             self.state.cursor.evicted = Some(evicted);
             return Err(self.park(core, log, Wait::Commit));
         }
-        core.body.clone_from(&evicted.body);
+        core.body.buffer().clone_from(&evicted.body);
         let stored = evicted.meta.clone();
         Ok(Next { pull_index, seq, deliveries: 1, stored, is_evicted: true, needs })
     }
@@ -435,9 +434,12 @@ impl Consumer {
             }
         };
         let found = LoadedMessage { stored: &stored, body: &core.body };
-        let (header_len, body) =
-            encode_body(found, self.config.headers_only, pin.as_deref(), holder);
-        let message = Outgoing { to, reply: Some(&reply), header_len, body: &body };
+        let rewritten = rewrite_body(found, self.config.headers_only, pin.as_deref(), holder);
+        let (header_len, body) = match &rewritten {
+            Some((header_len, body)) => (*header_len, Body::Borrowed(body)),
+            None => (stored.header_len, core.body.as_body()),
+        };
+        let message = Outgoing { to, reply: Some(&reply), header_len, body };
         let kind = if is_new { Kind::Delivery } else { Kind::Redelivery };
         let sent = self.window.send(core.now, bus, message, kind, needs);
         core.scratch = reply;
@@ -489,15 +491,16 @@ impl Consumer {
 }
 
 /// The header length and the body of a delivery, with `headers_only` and the pin id applied.
-/// `holder` is the header that asks the recipient's server to report a disconnect.
-fn encode_body<'a>(
-    found: LoadedMessage<'a>,
+/// `holder` is the header that asks the recipient's server to report a disconnect. Returns `None`
+/// if the stored body is delivered as it is.
+fn rewrite_body(
+    found: LoadedMessage<'_>,
     headers_only: bool,
     pin: Option<&str>,
     holder: Option<HolderHeader>,
-) -> (u32, Cow<'a, [u8]>) {
+) -> Option<(u32, Vec<u8>)> {
     if !headers_only && pin.is_none() && holder.is_none() {
-        return (found.stored.header_len, found.body.into());
+        return None;
     }
     let mut body = Vec::with_capacity(found.body.len() + 64);
     let payload = found.payload();
@@ -514,7 +517,7 @@ fn encode_body<'a>(
     });
     body.extend_from_slice(if headers_only { b"" } else { payload });
     body.extend_from_slice(b"\r\n");
-    (header_len, body.into())
+    Some((header_len, body))
 }
 
 /// The size of a headers-only delivery, including `Nats-Msg-Size`.

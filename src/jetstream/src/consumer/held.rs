@@ -52,7 +52,7 @@ use super::table::Consumers;
 use crate::bus::{Destination, MessageBus, PublishOutcome, publish};
 use crate::core::Core;
 use crate::operation::GatedBus;
-use crate::outbox::{Gate, Outbox, Outgoing};
+use crate::outbox::{Body, Gate, Outbox, Outgoing};
 use crate::quotas::{Permit, Resource};
 
 /// The most bytes of deliveries that a stream holds. The last message may take the total above
@@ -378,7 +378,7 @@ impl Window {
         needs: Needs,
     ) {
         let header_len = core.encode_status(status, headers);
-        let message = Outgoing { to, reply, header_len, body: &core.scratch };
+        let message = Outgoing { to, reply, header_len, body: Body::Borrowed(&core.scratch) };
         self.send(core.now, bus, message, Kind::Status, needs);
     }
 }

@@ -304,6 +304,13 @@ impl MessageBus for Intercept<'_> {
         PublishOutcome::Queued
     }
 
+    fn publish_shared(&mut self, message: &Message<'_>, body: &Bytes) -> PublishOutcome {
+        if id_of(self.prefix, message.account, message.subject).is_some() {
+            return self.publish(message);
+        }
+        self.bus.publish_shared(message, body)
+    }
+
     fn subscribe(&mut self, key: InterestKey<'_>, id: InternalId) -> SubscriptionId {
         self.barriers.covering = None;
         self.bus.subscribe(key, id)

@@ -14,12 +14,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_routing::outbound::ADOPTED_BYTES_MIN;
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::{ChangeId, Meta, Partition, Pending};
 
 use super::get_flow::Flow;
 use super::log::MessageLog;
 use crate::core::{Core, Job, Timer};
+use crate::outbox::BodyBuf;
 use crate::overload::STUCK_AFTER;
 use crate::quotas::{Permit, Resource};
 use crate::refusals;
@@ -191,11 +193,16 @@ impl MessageLog {
         meta: &Meta,
     ) -> Result<bool, Pending> {
         core.spend_work(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
-        let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
+        if meta.body_len as usize >= ADOPTED_BYTES_MIN {
+            let Some(body) = self.messages.share_body(meta.seq)? else { return Ok(false) };
+            core.body = BodyBuf::Shared(body);
+        } else if !self.messages.read_body(meta.seq, core.body.buffer())? {
+            return Ok(false);
+        }
         // Check that the body ends with CR LF, which callers rely on. The storage engine and the
         // replicas treat bodies as opaque, so nothing else has checked it.
         let payload = core.body.get(meta.header_len as usize..);
-        Ok(is_found && payload.is_some_and(|payload| payload.ends_with(b"\r\n")))
+        Ok(payload.is_some_and(|payload| payload.ends_with(b"\r\n")))
     }
 
     /// Records that a consumer waits for the commit of a message, so that an `Evicted` copy is made

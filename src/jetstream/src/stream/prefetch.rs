@@ -77,7 +77,7 @@ fn prefetch_subject(
         log.messages.oldest_of(subject)?;
     }
     if log.config.allow_msg_counter {
-        log.messages.read_body(state.last, &mut core.body)?;
+        log.messages.read_body(state.last, core.body.buffer())?;
     }
     Ok(())
 }

@@ -340,10 +340,11 @@ impl Schedules {
         let source = headers.schedule_source.filter(|name| !name.is_empty());
         let source = source.map(|name| log.messages.subject(name)).transpose()?.flatten();
         let source =
-            source.map(|state| load_message(log, state.last, &mut core.body)).transpose()?;
+            source.map(|state| load_message(log, state.last, core.body.buffer())).transpose()?;
         // Publish the last message of the `Nats-Schedule-Source` subject if there is one, and
         // otherwise the schedule's own content.
-        let (len, content) = source.flatten().map_or((own_len, &own), |len| (len, &core.body));
+        let (len, content) =
+            source.flatten().map_or((own_len, &own[..]), |len| (len, &core.body[..]));
         let (block, payload) = content.split_at(len as usize);
         let mut body = Vec::with_capacity(content.len() + 128);
         let header_len = extend_headers(&mut body, &strip_schedule_headers(block), |lines| {

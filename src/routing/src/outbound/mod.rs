@@ -33,7 +33,7 @@ pub use link::{
     Wire,
 };
 pub(crate) use pool::LARGE_BYTES;
-pub use pool::Pool;
+pub use pool::{ADOPTED_BYTES_MIN, Pool};
 pub(crate) use queue::BATCH_SEGMENTS_MAX;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};

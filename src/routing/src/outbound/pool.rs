@@ -11,9 +11,14 @@
 //! A large payload may instead get a block from the registered pool, for zero-copy sends. An
 //! ordinary block can be *frozen*, which makes it shared without a copy, for as long as a send or a
 //! retransmission may need it. It is *thawed* afterwards.
+//!
+//! A long body that is already in a reference-counted buffer, such as a stored message, is
+//! *adopted* instead of copied. The pool wraps it in a shared block of its own, and so counts it
+//! for as long as this shard's queues hold it, whoever else refers to the buffer.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use ringmesh_base::memory::MemoryShare;
 use ringmesh_ring::{Batch, Block, Segment};
 use ringmesh_transport::Scratch;
@@ -26,6 +31,9 @@ pub(super) const SMALL_BYTES: usize = 2 << 10;
 const MEDIUM_BYTES: usize = 8 << 10;
 /// Capacity of a block for bulk data.
 pub(crate) const LARGE_BYTES: usize = 64 << 10;
+/// The length from which a body is passed on by reference, to be [adopted](Pool::adopt). Copying a
+/// shorter body costs no more than a buffer of its own.
+pub const ADOPTED_BYTES_MIN: usize = 16 << 10;
 /// Shared blocks larger than this are not kept.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
@@ -49,7 +57,7 @@ pub struct Pool {
     shared: Vec<Arc<Block>>,
     /// Empty vectors for the segments of a `Batch`.
     lists: Vec<Vec<Segment>>,
-    /// The emptied `Arc`s of thawed blocks. `freeze` reuses them, and so need not allocate.
+    /// The emptied `Arc`s of thawed blocks. `wrap` reuses them, and so need not allocate.
     thawed: Vec<Arc<Block>>,
     /// The total capacity of the shared blocks in use.
     shared_bytes_in_use: usize,
@@ -132,18 +140,42 @@ impl Pool {
 
     /// Makes a filled block shareable without copying it.
     pub(crate) fn freeze(&mut self, bytes: Vec<u8>) -> Arc<Block> {
-        let mut block = self.thawed.pop().unwrap_or_else(|| Arc::new(Block::Heap(Vec::new())));
-        *Arc::get_mut(&mut block).expect("a thawed block is unique") = Block::Heap(bytes);
+        self.wrap(Block::Heap(bytes))
+    }
+
+    /// A shared block that refers to `body`. Only the body's length is counted, so its buffer must
+    /// not be much larger.
+    #[must_use]
+    pub fn adopt(&mut self, body: Bytes) -> Arc<Block> {
+        self.wrap(Block::Foreign(body))
+    }
+
+    /// Like [`adopt`](Self::adopt), but a copy in registered memory if a recipient could benefit
+    /// and there is space.
+    pub(crate) fn register_or_adopt(&mut self, body: &Bytes) -> Arc<Block> {
+        let Some(mut block) = self.registered.allocate(body.len()) else {
+            return self.adopt(body.clone());
+        };
+        Arc::get_mut(&mut block).expect("a new block is unique").extend_from_slice(body);
         self.count(&block);
         block
     }
 
-    /// Drops a reference to a [frozen](Self::freeze) block. If it was the last, the memory becomes
-    /// an ordinary block again.
+    fn wrap(&mut self, memory: Block) -> Arc<Block> {
+        let mut block = self.thawed.pop().unwrap_or_else(|| Arc::new(Block::Heap(Vec::new())));
+        *Arc::get_mut(&mut block).expect("a thawed block is unique") = memory;
+        self.count(&block);
+        block
+    }
+
+    /// Drops a reference to a [frozen](Self::freeze) or adopted block. If it was the last, frozen
+    /// memory becomes an ordinary block again.
     pub(crate) fn thaw(&mut self, mut block: Arc<Block>) {
-        let Some(Block::Heap(bytes)) = Arc::get_mut(&mut block) else { return };
-        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(bytes.capacity());
-        self.recycle_block(std::mem::take(bytes));
+        let Some(unique) = Arc::get_mut(&mut block) else { return };
+        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(unique.capacity());
+        if let Block::Heap(bytes) = std::mem::replace(unique, Block::Heap(Vec::new())) {
+            self.recycle_block(bytes);
+        }
         if self.thawed.len() < LARGE_FREE_MAX {
             self.thawed.push(block);
         }
@@ -226,6 +258,9 @@ impl Pool {
 
     /// Drops a reference to a shared block, and recycles the block if it was the last.
     pub fn recycle_shared(&mut self, mut block: Arc<Block>) {
+        if matches!(*block, Block::Foreign(_)) {
+            return self.thaw(block);
+        }
         let Some(unique) = Arc::get_mut(&mut block) else { return };
         self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(unique.capacity());
         let Block::Heap(bytes) = unique else { return self.registered.recycle(block) };
@@ -247,6 +282,29 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_adopted_body_counts_until_its_last_send_ends_and_is_then_let_go() {
+        // `release` treats blocks of up to `LARGE_BYTES` differently.
+        for len in [ADOPTED_BYTES_MIN, 10 * LARGE_BYTES] {
+            for is_zero_copy in [false, true] {
+                let (mut pool, cached) = (Pool::default(), Bytes::from(vec![7; len]));
+                let block = pool.adopt(cached.clone());
+                assert_eq!(block.as_ptr(), cached.as_ptr());
+                let send =
+                    Batch::new(vec![Segment::Shared { block: block.clone(), start: 0, end: 1 }]);
+                pool.recycle_shared(block);
+                assert_eq!(pool.shared_bytes_in_use(), len);
+                if is_zero_copy {
+                    pool.release(send);
+                } else {
+                    pool.recycle(send);
+                }
+                assert_eq!(pool.shared_bytes_in_use(), 0);
+                assert!(cached.is_unique());
+            }
+        }
+    }
 
     #[test]
     fn the_blocks_that_stay_after_a_burst_fit_into_the_memory_share() {

@@ -728,6 +728,13 @@ impl MessageBus for JetStreamDriver<'_> {
         }
     }
 
+    fn publish_shared(&mut self, message: &Message<'_>, body: &Bytes) -> PublishOutcome {
+        let block = self.conns.links.pool.adopt(body.clone());
+        let outcome = self.publish(&Message { block: Some(&block), ..*message });
+        self.conns.links.pool.recycle_shared(block);
+        outcome
+    }
+
     fn publish_gathered(&mut self, message: &Message<'_>, body: &Gather) -> PublishOutcome {
         // `body` is in several pieces, which must be joined for the router. A route's queue copies
         // a short body, so a temporary buffer will do. A long body goes into a reference-counted

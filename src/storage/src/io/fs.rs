@@ -240,10 +240,10 @@ impl File {
 
     /// Reads `len` bytes, or fewer at the end of the file.
     pub(crate) fn read(&self, at: u64, len: usize) -> Result<Vec<u8>> {
-        let mut bytes = vec![0; len];
-        let count = self.read_into(at, &mut bytes)?;
-        bytes.truncate(count);
-        Ok(bytes)
+        self.0.fs.patiently(|| {
+            let result = self.0.fs.disk().read_to_vec(self.id(), at, len);
+            result.map_err(|errno| Error::io(self.path(), "read", errno))
+        })
     }
 
     /// Fills `bytes`, or reads up to the end of the file, and returns the count.

@@ -153,6 +153,15 @@ impl Messages {
         }
     }
 
+    pub(super) fn share_body(&self, seq: u64) -> Result<Option<Bytes>, Pending> {
+        match self {
+            Self::Volatile(volatile) => {
+                Ok(volatile.live.chunks.get(seq).map(|slot| Bytes::copy_from_slice(&slot.body)))
+            }
+            Self::Durable(durable) => durable.segments.share_body(seq),
+        }
+    }
+
     pub(super) fn scan(
         &self,
         from: u64,

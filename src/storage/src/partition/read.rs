@@ -5,6 +5,8 @@
 
 use std::ops::{Bound, ControlFlow};
 
+use bytes::Bytes;
+
 use super::Partition;
 use crate::types::{Footprint, Lost, Meta, Pending, Scan, SubjectState, Totals, Visit};
 
@@ -66,6 +68,13 @@ impl Partition {
     /// Replaces `out` with the body. Returns false if the message is absent or lost.
     pub fn read_body(&self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Pending> {
         self.state().messages.read_body(seq, out)
+    }
+
+    /// Like [`read_body`](Self::read_body), for a long body that the caller wants to keep. It stays
+    /// in the buffer that it was read into, unless that buffer holds much else. So the result keeps
+    /// at most a seventh more than its length in memory.
+    pub fn share_body(&self, seq: u64) -> Result<Option<Bytes>, Pending> {
+        self.state().messages.share_body(seq)
     }
 
     /// Whether the disk read that `pending` waits for is still in flight. If so, the partition

@@ -7,6 +7,7 @@
 use std::ops::{Deref, Range};
 use std::sync::Arc;
 
+use bytes::{Buf, Bytes};
 use ringmesh_base::varint;
 use serde::{Deserialize, Serialize};
 
@@ -20,16 +21,39 @@ pub(super) struct Batch {
 }
 
 /// The bodies of a closed batch. They are the end of a buffer, so that a large message can stay
-/// where it was read.
+/// where it was read until it has been sent.
 #[derive(Debug)]
 pub(super) struct Bodies {
-    pub(super) buffer: Vec<u8>,
-    pub(super) start: usize,
+    bytes: Bytes,
+    /// The size of the whole buffer.
+    pub(super) capacity: usize,
+}
+
+impl Bodies {
+    /// The bodies that begin at offset `start` of `buffer`.
+    pub(super) fn new(buffer: Vec<u8>, start: usize) -> Self {
+        let capacity = buffer.capacity();
+        let mut bytes = Bytes::from(buffer);
+        bytes.advance(start);
+        Self { bytes, capacity }
+    }
+
+    /// One body, which can outlive the cache's entry.
+    ///
+    /// It is copied unless it fills seven eighths of the buffer. A slow subscriber's queue counts
+    /// only the body, and would otherwise keep the neighbours in memory too.
+    pub(super) fn share(&self, body: Range<usize>) -> Bytes {
+        if body.len() >= self.capacity - self.capacity / 8 {
+            self.bytes.slice(body)
+        } else {
+            Bytes::copy_from_slice(&self.bytes[body])
+        }
+    }
 }
 
 impl From<Vec<u8>> for Bodies {
     fn from(buffer: Vec<u8>) -> Self {
-        Self { buffer, start: 0 }
+        Self::new(buffer, 0)
     }
 }
 
@@ -37,7 +61,7 @@ impl Deref for Bodies {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.buffer[self.start..]
+        &self.bytes
     }
 }
 
@@ -322,3 +346,24 @@ const RECORD_BYTES: usize = 8;
 /// The most messages in a batch. Together with the limit on a segment's batches, this bounds the
 /// size of the segment's bitmap of live sequences.
 const MESSAGES_MAX: usize = 512;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_is_shared_only_if_it_keeps_little_else_in_memory() {
+        for (capacity, body, is_shared) in
+            [(8000, 0..7900, true), (8000, 0..4000, false), (16_000, 0..7900, false)]
+        {
+            let mut buffer = Vec::with_capacity(capacity);
+            buffer.extend((0..=u8::MAX).cycle().take(8000));
+            let expected = buffer[100..][body.clone()].to_vec();
+            let bodies = Bodies::new(buffer, 100);
+            let shared = bodies.share(body.clone());
+            assert_eq!(shared.as_ptr() == bodies.as_ptr(), is_shared, "{capacity}, {body:?}");
+            drop(bodies);
+            assert_eq!(shared, expected);
+        }
+    }
+}

@@ -77,7 +77,7 @@ impl Caches {
             directories: Cache::new(|directory| directory.capacity() * size_of::<Entry>()),
             bitmaps: Cache::new(RoaringTreemap::serialized_size),
             records: Cache::new(Records::heap_bytes),
-            bodies: Cache::new(|bodies| bodies.buffer.capacity()),
+            bodies: Cache::new(|bodies| bodies.capacity),
             recent: None,
             runs: LruCache::with_hasher(RUNS_MAX, FixedState::default()),
             pins: VecDeque::new(),

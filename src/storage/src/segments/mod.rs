@@ -127,6 +127,10 @@ impl Segments {
         self.read(|state| state.read_body(seq, out))
     }
 
+    pub(crate) fn share_body(&self, seq: u64) -> Result<Option<Bytes>, Pending> {
+        self.read(|state| state.share_body(seq))
+    }
+
     pub(crate) fn is_loading(&self, pending: Pending) -> bool {
         pending.load.is_some_and(|number| self.0.borrow().loads.is_running(number))
     }

@@ -9,6 +9,8 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::batch::Records;
 use super::live::LiveSet;
 use super::load::{Miss, Need};
@@ -71,15 +73,31 @@ impl SegmentList {
 
     /// Replaces `out` with the body of a message. Returns false if there is no such message.
     pub(super) fn read_body(&mut self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Miss> {
-        // A partition stops caching newly written bodies when it has used up this credit, so that
-        // data which nobody reads does not fill the cache. Each read renews the credit.
-        self.cache_credit = self.shared.options.cache_bytes;
-        let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
+        let Some(index) = self.locate_body(seq)? else { return Ok(false) };
         self.with_record(index, seq, Need::Bodies, |record, _, bodies| {
             out.clear();
             out.extend_from_slice(&bodies[record.body()]);
             true
         })
+    }
+
+    /// See [`Partition::share_body`](crate::Partition::share_body).
+    pub(super) fn share_body(&mut self, seq: u64) -> Result<Option<Bytes>, Miss> {
+        let Some(index) = self.locate_body(seq)? else { return Ok(None) };
+        let (records, bodies) = self.batch(index, seq, Need::Bodies)?;
+        let body = records.find(seq).ok_or_else(|| Miss::damaged(index))?.body();
+        Ok(Some(match bodies {
+            Some(bodies) => bodies.share(body),
+            None => Bytes::copy_from_slice(&self.open.bodies[body]),
+        }))
+    }
+
+    /// The index of the segment with a message whose body is about to be read.
+    fn locate_body(&mut self, seq: u64) -> Result<Option<usize>, Miss> {
+        // A partition stops caching newly written bodies when it has used up this credit, so that
+        // data which nobody reads does not fill the cache. Each read renews the credit.
+        self.cache_credit = self.shared.options.cache_bytes;
+        Ok(self.locate(seq)?.map(|(index, _)| index))
     }
 
     /// The number of messages at or after `seq`. It sums the segments from the nearer end.

@@ -160,7 +160,7 @@ impl Reader {
         } else {
             let start = to_usize(entry.len(false)) + FRAME_HEADER;
             buffer.truncate(start + records.bodies_len());
-            Bodies { buffer, start }
+            Bodies::new(buffer, start)
         };
         Ok(Loaded { offset: entry.offset, records, bodies: Some(bodies) })
     }
@@ -185,13 +185,16 @@ impl Reader {
     /// Reads a range of the file, with the queued writes laid over it. Missing bytes read as zeros,
     /// so a truncated or missing file fails its checksums.
     pub(super) fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
-        let mut bytes = vec![0; to_usize(len)];
-        if let Some(file) = self.files.open(self.partition, self.file)? {
-            match self.pace {
-                Pace::Immediate => file.read_into(offset, &mut bytes)?,
-                Pace::Background => file.read_bounded(offset, &mut bytes)?,
-            };
-        }
+        let mut bytes = match (self.files.open(self.partition, self.file)?, self.pace) {
+            (None, _) => Vec::new(),
+            (Some(file), Pace::Immediate) => file.read(offset, to_usize(len))?,
+            (Some(file), Pace::Background) => {
+                let mut bytes = vec![0; to_usize(len)];
+                file.read_bounded(offset, &mut bytes)?;
+                bytes
+            }
+        };
+        bytes.resize(to_usize(len), 0);
         for (at, queued) in &self.queued {
             let start = offset.max(*at);
             let end = (offset + len).min(at + queued.len() as u64);

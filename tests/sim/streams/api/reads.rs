@@ -6,8 +6,8 @@ use std::time::Duration;
 use ringmesh_ring::sim::Faults;
 use serde_json::{Value, json};
 
+use super::{APP, NAMES, api, index_of};
 use super::{Cluster, FAILOVER, MILLISECOND, Message, NO_RESPONDERS, PROPAGATION, SECOND};
-use super::{NAMES, api, index_of};
 use crate::streams::nemesis::{self, Fault};
 
 const LOCAL: &str = "direct_gets: local";
@@ -409,4 +409,39 @@ fn the_leader_of_two_serves_no_get_after_a_freeze_in_which_it_could_have_been_re
     cluster.run_for(FAILOVER);
     cluster.world.resume(leader);
     cluster.refuses_gets(leader);
+}
+
+/// Queues send long bodies from the buffers of the store. Those buffers pass through held
+/// deliveries, mailboxes and routes, and must stay in order with the short bodies that are copied.
+#[test]
+fn long_and_short_messages_are_read_intact_and_in_order_on_every_server() {
+    let lens = [300_000, 5, 20_000, 16_381, 16_382, 0, 70_000];
+    let payloads: Vec<Vec<u8>> = (0..)
+        .zip(lens)
+        .map(|(first, len)| (0..251).cycle().skip(first).take(len).collect())
+        .collect();
+    let mut cluster = Cluster::start(3, "");
+    for (name, mut config) in [
+        ("FILE", json!({})),
+        ("MEMORY", json!({ "storage": "memory" })),
+        ("COMPRESSED", json!({ "compression": "s2" })),
+        ("REPLICATED", json!({ "num_replicas": 3 })),
+    ] {
+        config["allow_direct"] = json!(true);
+        cluster.create(name, config);
+        for payload in &payloads {
+            assert!(!cluster.request(APP, &Message::new(name, payload.clone())).is_error());
+        }
+        for (server, consumer) in NAMES[..3].iter().enumerate() {
+            cluster.put_durable(name, consumer, json!({}));
+            let next = format!("CONSUMER.MSG.NEXT.{name}.{consumer}");
+            let pull = cluster.send(("app", server), &api(&next, &json!({ "batch": lens.len() })));
+            for (seq, payload) in (1..).zip(&payloads) {
+                assert!(cluster.next(pull).payload == *payload, "{name} {seq} on {server}");
+                let get = api(&format!("DIRECT.GET.{name}"), &json!({ "seq": seq }));
+                let found = cluster.request(("app", server), &get);
+                assert!(found.payload == *payload, "{name} {seq} on {server}");
+            }
+        }
+    }
 }

@@ -231,6 +231,8 @@ impl Run {
             Ok(segments.read_body(seq, &mut body)?.then_some(body))
         };
         self.check(read, |model| model.messages.get(&seq).map(body_of));
+        let share = |segments: &super::Segments| Ok(segments.share_body(seq)?.map(Vec::from));
+        self.check(share, |model| model.messages.get(&seq).map(body_of));
     }
 
     fn check<T: PartialEq + std::fmt::Debug>(
