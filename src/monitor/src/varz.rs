@@ -6,6 +6,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use ringmesh_auth::jwt;
 use ringmesh_base::jetstream::AckFormat;
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{OcspCacheReport, ServerDetails, ShardReport};
 use ringmesh_base::stats::Counters;
 use ringmesh_config::{
@@ -223,36 +224,25 @@ struct Traffic {
 }
 
 /// The gateway configuration; empty if disabled.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Default, Serialize)]
 struct Gateway<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
     name: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
     host: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
     port: u64,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     auth_timeout: Float,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
-    #[serde(skip_serializing_if = "is_false")]
     tls_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
     tls_verify: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
     advertise: String,
-    #[serde(skip_serializing_if = "is_zero")]
     connect_retries: u64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     gateways: Vec<RemoteGateway<'a>>,
-    #[serde(skip_serializing_if = "is_false")]
     reject_unknown: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
 
 /// A remote gateway.
-#[derive(Debug, Serialize)]
+#[derive(Debug, PartialEq, Serialize)]
 struct RemoteGateway<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "Float::is_zero")]
@@ -291,25 +281,17 @@ impl<'a> Gateway<'a> {
 }
 
 /// The leaf node listener and remotes; empty if there are none.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Default, Serialize)]
 struct Leaf<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
     host: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
     port: u64,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     auth_timeout: Float,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
-    #[serde(skip_serializing_if = "is_false")]
     tls_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
     tls_verify: bool,
-    #[serde(skip_serializing_if = "is_false")]
     tls_ocsp_peer_verify: bool,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     remotes: Vec<Remote<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
 
@@ -333,7 +315,7 @@ impl<'a> Leaf<'a> {
 }
 
 /// A leaf node remote.
-#[derive(Debug, Serialize)]
+#[derive(Debug, PartialEq, Serialize)]
 struct Remote<'a> {
     #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
@@ -360,64 +342,40 @@ impl<'a> Remote<'a> {
 }
 
 /// The cluster configuration; empty outside a cluster.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Default, Serialize)]
 struct Cluster<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
     name: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
     addr: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
     cluster_port: u64,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     auth_timeout: Float,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     urls: Vec<String>,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
-    #[serde(skip_serializing_if = "is_false")]
     tls_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
     tls_verify: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pool_size: Option<i64>,
-    #[serde(skip_serializing_if = "is_zero")]
     write_deadline: u64,
-    #[serde(skip_serializing_if = "String::is_empty")]
     write_timeout: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
 
 /// The WebSocket configuration; empty if disabled.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Default, Serialize)]
 struct WebSocket<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
     host: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
     port: u64,
-    #[serde(skip_serializing_if = "str::is_empty")]
     advertise: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
     no_auth_user: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
     handshake_timeout: u64,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     auth_timeout: Float,
-    #[serde(skip_serializing_if = "is_false")]
     no_tls: bool,
-    #[serde(skip_serializing_if = "is_false")]
     tls_map: bool,
-    #[serde(skip_serializing_if = "is_false")]
     tls_ocsp_peer_verify: bool,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     tls_pinned_certs: Vec<String>,
-    #[serde(skip_serializing_if = "is_false")]
     same_origin: bool,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     allowed_origins: Vec<String>,
-    #[serde(skip_serializing_if = "is_false")]
     compression: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
 
@@ -445,31 +403,20 @@ impl<'a> WebSocket<'a> {
 }
 
 /// The MQTT configuration; empty if disabled.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Debug, Default, Serialize)]
 struct Mqtt<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
     js_domain: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
     host: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
     port: u64,
-    #[serde(skip_serializing_if = "str::is_empty")]
     no_auth_user: &'a str,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     auth_timeout: Float,
-    #[serde(skip_serializing_if = "is_false")]
     tls_map: bool,
-    #[serde(skip_serializing_if = "is_false")]
     tls_ocsp_peer_verify: bool,
-    #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     tls_pinned_certs: Vec<String>,
-    #[serde(skip_serializing_if = "is_zero")]
     ack_wait: u64,
-    #[serde(skip_serializing_if = "is_zero")]
     max_ack_pending: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
 

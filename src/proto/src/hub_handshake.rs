@@ -8,73 +8,64 @@ use super::leaf_handshake::ExtensionRequest;
 use super::route_info::{MESSAGE_TRACES, line};
 
 /// A leaf node's CONNECT, in nats-server's field order.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Clone, Serialize)]
 pub struct HubConnect {
     /// The version of this server.
+    #[serde_with(skip_apply)]
     pub version: &'static str,
     /// The user's public nkey.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub nkey: Option<String>,
     /// The user's JWT.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub jwt: Option<String>,
     /// The signature of the nonce.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub sig: Option<String>,
     /// The user to log in as.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// The user's password.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub pass: Option<String>,
     /// The token, from a URL with a user but no password.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub auth_token: Option<String>,
     /// This server's public nkey.
+    #[serde_with(skip_apply)]
     pub server_id: String,
     /// The leaf node's JetStream domain.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
     /// The leaf node's name.
+    #[serde_with(skip_apply)]
     pub name: String,
     /// The roles are reversed (`hub: true`): this server acts as the hub, although it has dialled.
-    #[serde(skip_serializing_if = "is_default")]
     pub is_hub: bool,
     /// The name of the leaf node's cluster, or its `server_name` if it is in no cluster; empty if
     /// it has neither.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
     /// Whether messages may have headers.
-    #[serde(skip_serializing_if = "is_default")]
     pub headers: bool,
     /// Whether the leaf node has JetStream enabled.
-    #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
     /// Subjects that the leaf node accepts no messages for.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deny_pub: Vec<String>,
     /// Whether the leaf node declines the interest of other leaf nodes.
-    #[serde(skip_serializing_if = "is_default")]
     pub isolate: bool,
     /// How the connection is compressed.
+    #[serde_with(skip_apply)]
     pub compress_mode: &'static str,
     /// The account that the connection belongs to on this server, which is remote to the hub.
+    #[serde_with(skip_apply)]
     pub remote_account: String,
     /// The server protocol version.
+    #[serde_with(skip_apply)]
     pub protocol: i64,
     /// The request to extend the hub's JetStream. `None` if the leaf node does not ask for that.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_extension: Option<ExtensionRequest>,
     /// Tells the hub that this server is Ringmesh.
-    #[serde(rename = "ringmesh", skip_serializing_if = "is_default")]
+    #[serde(rename = "ringmesh")]
     pub is_ringmesh: bool,
     /// This server sends its clients' `$JS.API` requests to the hub, because the account has an
     /// empty `default_js_domain`.
-    #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_uses_api: bool,
     /// The [request](crate::resume::Request) for a resumable session, which survives the failure of
     /// its TCP connection; empty for none.
-    #[serde(skip_serializing_if = "String::is_empty")]
     pub ringmesh_session: String,
 }
 

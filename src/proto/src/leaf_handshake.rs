@@ -39,55 +39,42 @@ impl fmt::Display for Version {
 }
 
 /// The part of a leaf node's CONNECT that clients do not have.
+#[serde_with::apply(_ => #[serde(deserialize_with = "lenient")])]
 #[derive(Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct LeafConnect {
     /// Set only by clients, which indicates the wrong port.
-    #[serde(deserialize_with = "lenient")]
     pub lang: String,
     /// The server's version.
-    #[serde(deserialize_with = "lenient")]
     pub version: String,
     /// Set by gateways only.
-    #[serde(deserialize_with = "lenient")]
     pub gateway: String,
     /// The server's name.
-    #[serde(deserialize_with = "lenient")]
     pub name: String,
     /// The name of the server's cluster, or the server's own name if it is in no cluster.
-    #[serde(deserialize_with = "lenient")]
     pub cluster: String,
     /// The bound account on the leaf node.
-    #[serde(deserialize_with = "lenient")]
     pub remote_account: String,
     /// The server wants to be the hub.
-    #[serde(deserialize_with = "lenient")]
     pub is_hub: bool,
     /// The leaf node declines the interest of other leaf nodes.
-    #[serde(deserialize_with = "lenient")]
     pub isolate: bool,
     /// The leaf node has JetStream enabled.
-    #[serde(deserialize_with = "lenient")]
     pub jetstream: bool,
     /// How the leaf node compresses the connection.
-    #[serde(deserialize_with = "lenient")]
     pub compress_mode: String,
     /// Subjects that the leaf node accepts no messages for.
-    #[serde(deserialize_with = "lenient")]
     pub deny_pub: Vec<String>,
     /// The protocol level.
-    #[serde(deserialize_with = "lenient")]
     pub protocol: i64,
     /// The leaf node's JetStream domain.
-    #[serde(deserialize_with = "lenient")]
     pub domain: String,
     /// Set by a Ringmesh server that is configured to extend this server's JetStream.
     pub ringmesh_extension: Option<ExtensionRequest>,
     /// The server is Ringmesh.
-    #[serde(rename = "ringmesh", deserialize_with = "lenient")]
+    #[serde(rename = "ringmesh")]
     pub is_ringmesh: bool,
     /// The server asks for the hub's interest in `$JS.API.>`.
-    #[serde(deserialize_with = "lenient")]
     pub ringmesh_uses_api: bool,
 }
 
@@ -160,20 +147,18 @@ impl LeafConnect {
 /// The INFO that a hub sends to a leaf node. A leaf node also sends one, to negotiate compression.
 ///
 /// The fields that this server has no use for are written, but not read.
+#[serde_with::apply(_ => #[serde(deserialize_with = "lenient")])]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeafInfo {
     /// The server's public nkey.
-    #[serde(deserialize_with = "lenient")]
     pub server_id: String,
     /// The server's name.
-    #[serde(deserialize_with = "lenient")]
     pub server_name: String,
     /// The advertised version of nats-server.
     #[serde(skip_deserializing)]
     pub version: &'static str,
     /// The protocol level.
-    #[serde(deserialize_with = "lenient")]
     pub proto: i64,
     /// The server's language.
     #[serde(skip_deserializing)]
@@ -182,7 +167,6 @@ pub struct LeafInfo {
     #[serde(skip_deserializing)]
     pub api_lvl: u64,
     /// Whether the hub sends a second INFO after CONNECT.
-    #[serde(deserialize_with = "lenient")]
     pub info_on_connect: bool,
     /// The commit that the server was built from.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
@@ -194,69 +178,65 @@ pub struct LeafInfo {
     #[serde(skip_deserializing)]
     pub port: u16,
     /// Whether messages may have headers.
-    #[serde(deserialize_with = "lenient")]
     pub headers: bool,
     /// Set in the INFO of a listener, because CONNECT is mandatory even without credentials.
     #[serde(skip_deserializing)]
     pub auth_required: bool,
     /// Whether leaf nodes must use TLS.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub tls_required: bool,
     /// Whether leaf nodes must present a certificate.
     #[serde(skip_deserializing, skip_serializing_if = "is_default")]
     pub tls_verify: bool,
     /// The maximum payload, in bytes.
-    #[serde(deserialize_with = "lenient")]
     pub max_payload: u32,
     /// Whether the server has JetStream enabled.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
     /// The id of this connection on the sender.
-    #[serde(deserialize_with = "lenient")]
     pub client_id: u64,
     /// The nonce to sign; in the first INFO only.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub nonce: String,
     /// The name of the server's cluster. A server that is in no cluster and is a leaf node itself
     /// sends its own name.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cluster: String,
     /// The JetStream domain.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub domain: String,
     /// The compression that the connection may have; in the first INFO only.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub compression: String,
     /// Where else leaf nodes can connect. The list is sent even if `no_advertise` leaves it empty:
     /// without it, nats-server before 2.15 concludes that it has dialled the wrong port.
-    #[serde(deserialize_with = "lenient")]
     pub leafnode_urls: Vec<String>,
     /// Where else leaf nodes can connect by WebSocket.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ws_connect_urls: Vec<String>,
     /// The ids of the servers that listen at those URLs; empty for nats-server.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_servers: Vec<String>,
     /// Whether this is the second INFO, which answers CONNECT with the fields below.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub connect_info: bool,
     /// The account on the hub to which the leaf node is bound.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub remote_account: String,
     /// Whether `remote_account` is the hub's system account.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub acc_is_sys: bool,
     /// The leaf node's subscribe permissions.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub import: SubjectRules,
     /// The leaf node's publish permissions.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub export: SubjectRules,
     /// The response to the leaf node's request to extend JetStream, if it made one.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_extension: Option<ExtensionVerdict>,
     /// The hub is Ringmesh. It says so only in response to [`LeafConnect::is_ringmesh`].
-    #[serde(rename = "ringmesh", deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(rename = "ringmesh", skip_serializing_if = "is_default")]
     pub is_ringmesh: bool,
     /// Set if this is a [`MemberInfo`].
     #[serde(skip_serializing)]

@@ -33,7 +33,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use subtle::ConstantTimeEq as _;
 
-use super::route_info::{lenient, parse};
+use super::route_info::parse;
 
 /// What the accepting server issues for a session: where it keeps it, and the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,9 +90,7 @@ pub enum SessionLine {
 #[serde(default)]
 pub struct Introduction {
     /// The server id of a route or gateway, and the name of a leaf node.
-    #[serde(deserialize_with = "lenient")]
     pub name: String,
-    #[serde(deserialize_with = "lenient")]
     ringmesh_session: String,
 }
 

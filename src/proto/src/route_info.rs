@@ -12,7 +12,7 @@ use std::fmt;
 use ringmesh_base::json::{self, is_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::gateway_handshake::JetStreamRole;
 
@@ -20,146 +20,111 @@ use super::gateway_handshake::JetStreamRole;
 pub const MESSAGE_TRACES: i64 = 3;
 
 /// The INFO of a route or gateway: in the handshake, as an update, or forwarded as gossip.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteInfo {
     /// The server's public key, new at each start.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub server_id: String,
     /// The server's name, unique in the cluster.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub server_name: String,
     /// The server's version.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub version: String,
     /// The protocol version: 2 adds accounts, 3 message tracing.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub proto: i64,
     /// The server's commit; not normally sent on routes.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub git_commit: String,
     /// The server's language.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub go: String,
     /// The advertised route host.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub host: String,
     /// The advertised route port.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub port: i64,
     /// Whether the server supports headers.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub headers: bool,
     /// Whether routes must authenticate.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub auth_required: bool,
     /// Whether routes use TLS.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_required: bool,
     /// Whether routes must present a certificate.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_verify: bool,
     /// The maximum payload.
-    #[serde(deserialize_with = "lenient")]
+    #[serde_with(skip_apply)]
     pub max_payload: i64,
     /// Whether JetStream is enabled.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub jetstream: bool,
     /// The server's route URL, set by the server that forwards the INFO.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub ip: String,
     /// Random, in the first INFO of a connection; nothing uses it.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub nonce: String,
     /// The name of the cluster.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub cluster: String,
     /// Whether that name was generated.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub cluster_dynamic: bool,
     /// The JetStream domain.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub domain: String,
     /// Where clients may connect.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub connect_urls: Vec<String>,
     /// Where clients may connect by websocket.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub ws_connect_urls: Vec<String>,
     /// Whether the server is in lame duck mode.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ldm: bool,
     /// The compression mode: the configured mode from the acceptor, or the selected mode from the
     /// solicitor.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub compression: Option<String>,
     /// The route import permissions.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub import: Option<SubjectRules>,
     /// The route export permissions.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub export: Option<SubjectRules>,
     /// Whether the server supports `LS+` on routes, which announces a leaf node's subscription with
     /// the name of its origin cluster.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub lnoc: bool,
     /// Whether the server supports `LS-` with an origin.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub lnocu: bool,
     /// Whether the server supports leaf interest without an origin; implies `lnoc` and `lnocu`.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ln: bool,
     /// The route pool size; 0 if pooling is unsupported.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub route_pool_size: i64,
     /// This connection's pool index, sent by the solicitor.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub route_pool_idx: i64,
     /// The account of a dedicated route.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub route_account: String,
     /// Correlates the request to pin an account with its response.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub route_acc_add_reqid: String,
     /// Whether the receiver of this gossip announces the server to its own peers: 0 by the default
     /// rules, 1 never, and 2 even though it learned of the server by gossip.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gossip_mode: i64,
     /// The name of a gateway; then the INFO is not about routes.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway: String,
     /// Where the servers of that cluster listen for gateways.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub gateway_urls: Vec<String>,
     /// The gateway URL of this server.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway_url: String,
     /// The gateway command.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_cmd: i64,
     /// The command's account, in base64.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway_cmd_payload: String,
     /// Whether the server supports the `_GR_.` reply prefix.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_nrp: bool,
     /// Whether the server uses interest-only mode.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_iom: bool,
     /// The server's part in JetStream; `None` for nats-server.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_jetstream: Option<JetStreamRole>,
     /// The server's leaf node URL, if any.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub leafnode_urls: Vec<String>,
     /// The ids of the servers that listen at `gateway_urls`; empty for nats-server.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub ringmesh_servers: Vec<String>,
     /// The server's `routes`. Only an update on a registered route has them.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub ringmesh_entries: Option<RouteEntries>,
     /// Present if the server is Ringmesh.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub ringmesh: Option<Ringmesh>,
 }
 
@@ -199,59 +164,52 @@ pub struct SubjectRules {
 #[serde(default)]
 pub struct RouteConnect {
     /// Always true.
-    #[serde(deserialize_with = "lenient")]
     pub echo: bool,
     /// Always false.
-    #[serde(deserialize_with = "lenient")]
     pub verbose: bool,
     /// Always false.
-    #[serde(deserialize_with = "lenient")]
     pub pedantic: bool,
     /// User of the URL.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub user: String,
     /// Password of the URL.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub pass: String,
     /// Whether the connection uses TLS.
-    #[serde(deserialize_with = "lenient")]
     pub tls_required: bool,
     /// Whether the server supports headers.
-    #[serde(deserialize_with = "lenient")]
     pub headers: bool,
     /// The id of the server, not its name.
-    #[serde(deserialize_with = "lenient")]
     pub name: String,
     /// The name of the cluster.
-    #[serde(deserialize_with = "lenient")]
     pub cluster: String,
     /// Whether that name was generated.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub cluster_dynamic: bool,
     /// As in INFO.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub lnoc: bool,
     /// As in INFO.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub lnocu: bool,
     /// As in INFO.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub ln: bool,
     /// Set by gateways; on a route it indicates the wrong port.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub gateway: String,
     /// Set by clients, which indicates the wrong port.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub lang: String,
     /// Obsolete, and rejected.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub account: String,
     /// Obsolete, and rejected.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub new_account: bool,
     /// The [request](crate::resume::Request) that this route survive a broken TCP connection
     /// without losing messages; empty for none.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub ringmesh_session: String,
 }
 
@@ -337,7 +295,9 @@ pub(super) fn parse_keys<T: DeserializeOwned>(
         return Err(RouteInfoError);
     };
     let folded = map.into_iter().map(|(key, value)| (key.to_ascii_lowercase(), value));
-    let known = folded.filter(|(key, _)| is_known(key)).collect();
+    let mut known: Map<_, _> = folded.filter(|(key, _)| is_known(key)).collect();
+    // Go reads `null` like an absent key.
+    known.retain(|_, value| !value.is_null());
     serde_json::from_value(Value::Object(known)).map_err(|_| RouteInfoError)
 }
 

@@ -72,78 +72,52 @@ pub(crate) enum PriorityPolicy {
 }
 
 /// A consumer's configuration in its API form. Durations are in nanoseconds.
+#[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[expect(clippy::struct_excessive_bools, reason = "the fields are those of the protocol")]
 pub(crate) struct ConsumerConfig {
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) durable_name: String,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) name: String,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) description: String,
+    #[serde_with(skip_apply)]
     pub(crate) deliver_policy: DeliverPolicy,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) opt_start_seq: u64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) opt_start_time: Option<Date>,
+    #[serde_with(skip_apply)]
     pub(crate) ack_policy: AckPolicy,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) ack_wait: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) max_deliver: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) backoff: Vec<i64>,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) filter_subject: String,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) filter_subjects: Vec<String>,
+    #[serde_with(skip_apply)]
     pub(crate) replay_policy: ReplayPolicy,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) rate_limit_bps: u64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) sample_freq: String,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) max_waiting: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) max_ack_pending: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) flow_control: bool,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) headers_only: bool,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) max_batch: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) max_expires: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) max_bytes: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) deliver_subject: String,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) deliver_group: String,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) idle_heartbeat: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) inactive_threshold: i64,
+    #[serde_with(skip_apply)]
     pub(crate) num_replicas: i64,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) mem_storage: bool,
     /// Marks an internal push consumer, through which a mirror or source reads its origin. It is
     /// never durable or persisted.
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) direct: bool,
     /// Marks a consumer that a mirror or a source has created on its origin stream.
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) sourcing: bool,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) metadata: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) pause_until: Date,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) priority_groups: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) priority_policy: PriorityPolicy,
-    #[serde(skip_serializing_if = "is_default")]
     pub(crate) priority_timeout: i64,
 }
 
