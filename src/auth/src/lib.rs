@@ -59,6 +59,7 @@ use nkeys::KeyPair;
 use ringmesh_base::ids::AccountId;
 use ringmesh_ring::WallTime;
 use ringmesh_transport::tls::VerifiedCertificate;
+use smart_default::SmartDefault;
 use subtle::ConstantTimeEq;
 
 use crate::permissions::Permissions;
@@ -126,7 +127,9 @@ pub struct User {
 }
 
 /// The credentials of a connection, from CONNECT and from TLS. An empty string counts as absent.
-#[derive(Clone, Copy)]
+///
+/// The default is a TCP client without credentials.
+#[derive(Clone, Copy, SmartDefault)]
 pub struct Credentials<'a> {
     /// `user`
     pub user: Option<&'a str>,
@@ -145,30 +148,14 @@ pub struct Credentials<'a> {
     /// The nonce sent in INFO.
     pub nonce: Option<&'a str>,
     /// The kind of the client's connection.
+    #[default(ConnectionTypes::STANDARD)]
     pub connection: ConnectionTypes,
     /// The client's address.
+    #[default(IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
     pub address: IpAddr,
     /// The current time.
+    #[default(WallTime::UNIX_EPOCH)]
     pub now: WallTime,
-}
-
-impl Default for Credentials<'_> {
-    /// A TCP client without credentials.
-    fn default() -> Self {
-        Self {
-            user: None,
-            pass: None,
-            token: None,
-            nkey: None,
-            signature: None,
-            jwt: None,
-            certificate: None,
-            nonce: None,
-            connection: ConnectionTypes::STANDARD,
-            address: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            now: WallTime::UNIX_EPOCH,
-        }
-    }
 }
 
 /// An authenticated identity.

@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use smart_default::SmartDefault;
+
 /// Server-wide limits on consumer configurations; 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerLimits {
@@ -20,13 +22,15 @@ pub struct ConsumerLimits {
 }
 
 /// Server-wide limits on streams and their batches.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, SmartDefault)]
 pub struct StreamLimits {
     /// The longest `duplicate_window`, in nanoseconds; 0 means unlimited.
     pub duplicate_window: i64,
     /// Consumers of a stream, unless the stream or its account sets a limit.
+    #[default(100_000)]
     pub default_max_consumers: usize,
     /// Messages per atomic batch.
+    #[default(1000)]
     pub batch_messages: u64,
     /// Open atomic batches per stream, and likewise open fast batches. `None` allows 50 atomic and
     /// 1,000 fast batches.
@@ -35,20 +39,8 @@ pub struct StreamLimits {
     /// 1,000 atomic and 50,000 fast batches.
     pub batches_per_account: Option<usize>,
     /// How long a batch waits for its next message.
+    #[default(Duration::from_secs(10))]
     pub batch_timeout: Duration,
-}
-
-impl Default for StreamLimits {
-    fn default() -> Self {
-        Self {
-            duplicate_window: 0,
-            default_max_consumers: 100_000,
-            batch_messages: 1000,
-            batches_per_stream: None,
-            batches_per_account: None,
-            batch_timeout: Duration::from_secs(10),
-        }
-    }
 }
 
 /// Limits of each account's queue of requests and publications; both are at least 1.

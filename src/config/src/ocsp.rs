@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ringmesh_base::duration::quote;
 use ringmesh_transport::tls::ocsp::OcspPolicy;
+use smart_default::SmartDefault;
 
 use super::authorization::timeout_seconds;
 use super::keys::decode;
@@ -19,27 +20,19 @@ use super::syntax::tree::{ConfigError, Node, Value};
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// `ocsp_cache`: where OCSP responses are kept. It applies only if a block has `ocsp_peer`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub struct OcspCacheOptions {
     /// `type` is `local`. With `none`, every handshake asks the responder.
+    #[default(true)]
     pub is_enabled: bool,
     /// `local_store`: the directory of the file.
+    #[default("_rc_")]
     pub directory: PathBuf,
     /// `preserve_revoked`: remember a revocation after its response has expired.
     pub preserves_revoked: bool,
     /// `save_interval`: how often a changed cache is written.
+    #[default(Duration::from_secs(300))]
     pub save_interval: Duration,
-}
-
-impl Default for OcspCacheOptions {
-    fn default() -> Self {
-        Self {
-            is_enabled: true,
-            directory: "_rc_".into(),
-            preserves_revoked: false,
-            save_interval: Duration::from_secs(300),
-        }
-    }
 }
 
 /// `ocsp`: how the server staples OCSP responses to its certificates.

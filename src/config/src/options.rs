@@ -16,6 +16,7 @@ use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::limits::{MAX_CONNECT_LINE_DEFAULT, MAX_CONTROL_LINE_DEFAULT};
 use ringmesh_base::memory::ProcessMemory;
 use ringmesh_transport::tls::{ClientAuth, HandshakeFirst};
+use smart_default::SmartDefault;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use super::authorization::callout::CalloutOptions;
@@ -36,14 +37,18 @@ use super::tls::TlsOptions;
 use super::websocket::WebSocketOptions;
 
 /// All server options, in the order in which nats-server compares them on reload.
-#[derive(Clone, Debug, PartialEq)]
+///
+/// The defaults are those for a machine with 1 GiB of memory.
+#[derive(Clone, Debug, PartialEq, SmartDefault)]
 pub struct Options {
     /// `server_name`; `None` means the server's id.
     pub server_name: Option<String>,
     /// `host`, `net`, or the host of `listen`: the address to listen on.
+    #[default(DEFAULT_HOST.into())]
     pub host: String,
     /// `port`, or the port of `listen`; 0 picks an ephemeral port. The server writes the bound
     /// port back, so that a reload compares with it.
+    #[default(DEFAULT_PORT)]
     pub port: u16,
     /// `client_advertise`: the address advertised to clients.
     pub client_advertise: Option<Advertise>,
@@ -62,12 +67,14 @@ pub struct Options {
     /// `proxy_protocol`: accept PROXY protocol headers.
     pub proxy_protocol: bool,
     /// `logtime`: begin log lines with the time.
+    #[default(true)]
     pub logtime: bool,
     /// `logtime_utc`: log the time in UTC, not in local time.
     pub logtime_utc: bool,
     /// `log_format`.
     pub log_format: LogFormat,
     /// `max_connections`; 0 rejects every client, as in nats-server.
+    #[default(65_536)]
     pub max_connections: u32,
     /// `max_subscriptions` of one connection.
     pub max_subscriptions: Option<u32>,
@@ -86,18 +93,23 @@ pub struct Options {
     /// domain on the other side of a leaf node connection.
     pub default_js_domain: BTreeMap<String, String>,
     /// `js_ack_fc_v2` in `feature_flags`.
+    #[default(AckFormat::V1)]
     pub ack_format: AckFormat,
     /// `no_auth_user`: the user, of any account, for clients without credentials.
     pub no_auth_user: Option<String>,
     /// `system_account`: the account for system events and requests.
+    #[default(SYSTEM_ACCOUNT_DEFAULT.into())]
     pub system_account: String,
     /// `no_system_account`: do not create one implicitly. Its name stays reserved.
     pub no_system_account: bool,
     /// `ping_interval`.
+    #[default(Duration::from_secs(120))]
     pub ping_interval: Duration,
     /// `ping_max`: outstanding PINGs before a connection is stale.
+    #[default(2)]
     pub ping_max: u32,
     /// Host of `http`, else `host`: the address of monitoring.
+    #[default(DEFAULT_HOST.into())]
     pub http_host: String,
     /// `http_port`, `monitor_port`, or the port of `http`; `None` is off, 0 picks an ephemeral
     /// port.
@@ -106,16 +118,20 @@ pub struct Options {
     /// `tls`.
     pub https_port: Option<u16>,
     /// `http_base_path`, normalised, with a leading slash.
+    #[default("/")]
     pub http_base_path: String,
     /// `http_users` and `metrics_prefix` (Ringmesh only).
     pub monitoring: MonitoringOptions,
     /// `max_control_line` in bytes.
+    #[default(4096)]
     pub max_control_line: u32,
     /// `max_connect_line` in bytes, if it is set; see [`Self::effective_max_connect_line`].
     pub max_connect_line: Option<u32>,
     /// `max_payload` in bytes, headers included.
+    #[default(1 << 20)]
     pub max_payload: u32,
     /// `max_pending`: maximum pending bytes per client; at least `max_payload`.
+    #[default(64 << 20)]
     pub max_pending: u64,
     /// Whether the operator has set `max_pending`. A queue may outgrow the default.
     pub is_max_pending_set: bool,
@@ -124,6 +140,7 @@ pub struct Options {
     pub no_fast_producer_stall: bool,
     /// `stall_for_slow_consumers`: a client's full queue slows its publishers even if their other
     /// recipients keep up (Ringmesh only).
+    #[default(true)]
     pub stall_for_slow_consumers: bool,
     /// `tls` and its flags, for the client listener.
     pub tls: Option<TlsOptions>,
@@ -171,21 +188,27 @@ pub struct Options {
     /// `log_max_num`: rotated log files to keep.
     pub log_max_num: Option<u64>,
     /// `write_deadline`: how long queued bytes may make no progress.
+    #[default(Duration::from_secs(10))]
     pub write_deadline: Duration,
     /// `write_timeout`: what happens at the deadline.
     pub write_timeout: WriteTimeout,
     /// `max_closed_clients`: closed connections that /connz remembers.
+    #[default(10_000)]
     pub max_closed_clients: u32,
     /// `lame_duck_duration`: the period over which clients are disconnected.
+    #[default(Duration::from_secs(120))]
     pub lame_duck_duration: Duration,
     /// `lame_duck_grace_period`: the pause before the first client is disconnected; shorter than
     /// `lame_duck_duration`.
+    #[default(Duration::from_secs(10))]
     pub lame_duck_grace_period: Duration,
     /// `max_traced_msg_len` in bytes; `None` traces whole messages.
     pub max_traced_msg_len: Option<u32>,
     /// `connect_error_reports`: one failed dial in this many is logged.
+    #[default(3600)]
     pub connect_error_reports: i64,
     /// `reconnect_error_reports`: one failed reconnect in this many is logged.
+    #[default(1)]
     pub reconnect_error_reports: i64,
     /// `server_tags`, lowercase and unique.
     pub server_tags: Vec<String>,
@@ -204,21 +227,27 @@ pub struct Options {
     /// `io` (Ringmesh only).
     pub io: Io,
     /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
+    #[default(MEMORY_BYTES_ASSUMED / PENDING_SHARE)]
     pub max_pending_total: u64,
     /// `max_pending_total` is unset, so it shrinks while JetStream needs the memory.
+    #[default(true)]
     pub pending_total_yields: bool,
     /// The memory that was detected at startup. No key sets it.
+    #[default(ProcessMemory(MEMORY_BYTES_ASSUMED))]
     pub memory: ProcessMemory,
     /// `resume` (Ringmesh only): whether links to Ringmesh servers resume after a fault.
+    #[default(true)]
     pub resume: bool,
     /// `failover_after` (Ringmesh only): how long a Ringmesh peer may be silent before a leaf node
     /// or gateway looks for another server. Positive, and used only with `resume`.
+    #[default(Duration::from_secs(30))]
     pub failover_after: Duration,
     /// `queue_balance` (Ringmesh only).
     pub queue_balance: QueueBalance,
     /// `sub_barrier` (Ringmesh only).
     pub sub_barrier: SubBarrier,
     /// `strict_permissions` (Ringmesh only).
+    #[default(Enforcement::Compatible)]
     pub enforcement: Enforcement,
 }
 
@@ -389,100 +418,6 @@ impl Options {
     }
 }
 
-impl Default for Options {
-    /// The defaults for a machine with 1 GiB of memory.
-    fn default() -> Self {
-        Self {
-            server_name: None,
-            host: DEFAULT_HOST.into(),
-            port: DEFAULT_PORT,
-            client_advertise: None,
-            trace: false,
-            debug: false,
-            trace_verbose: false,
-            trace_headers: false,
-            disable_sublist_cache: false,
-            no_header_support: false,
-            proxy_protocol: false,
-            logtime: true,
-            logtime_utc: false,
-            log_format: LogFormat::Text,
-            max_connections: 65_536,
-            max_subscriptions: None,
-            max_sub_tokens: None,
-            authorization: Authorization::default(),
-            accounts: Vec::new(),
-            operator: None,
-            mappings: Vec::new(),
-            default_js_domain: BTreeMap::new(),
-            ack_format: AckFormat::V1,
-            no_auth_user: None,
-            system_account: SYSTEM_ACCOUNT_DEFAULT.into(),
-            no_system_account: false,
-            ping_interval: Duration::from_secs(120),
-            ping_max: 2,
-            http_host: DEFAULT_HOST.into(),
-            http_port: None,
-            https_port: None,
-            http_base_path: "/".into(),
-            monitoring: MonitoringOptions::default(),
-            max_control_line: 4096,
-            max_connect_line: None,
-            max_payload: 1 << 20,
-            max_pending: 64 << 20,
-            is_max_pending_set: false,
-            no_fast_producer_stall: false,
-            stall_for_slow_consumers: true,
-            tls: None,
-            allow_non_tls: false,
-            has_tls_proxy: false,
-            stapling: StaplingOptions::default(),
-            ocsp_cache: OcspCacheOptions::default(),
-            websocket: None,
-            mqtt: None,
-            leafnodes: None,
-            leaf_remotes: Vec::new(),
-            disabled_leaf_remotes: Vec::new(),
-            leaf_pings: crate::PingOptions::default(),
-            leaf_write_limit: LeafWriteOptions::default(),
-            gateway: None,
-            cluster: None,
-            jetstream: None,
-            pid_file: None,
-            ports_file_dir: None,
-            log_file: None,
-            syslog: false,
-            remote_syslog: None,
-            log_size_limit: None,
-            log_max_num: None,
-            write_deadline: Duration::from_secs(10),
-            write_timeout: WriteTimeout::Default,
-            max_closed_clients: 10_000,
-            lame_duck_duration: Duration::from_secs(120),
-            lame_duck_grace_period: Duration::from_secs(10),
-            max_traced_msg_len: None,
-            connect_error_reports: 3600,
-            reconnect_error_reports: 1,
-            server_tags: Vec::new(),
-            server_metadata: BTreeMap::new(),
-            shards: Shards::Auto,
-            busy_poll: BusyPoll::Off,
-            shard_cpus: crate::CpuList::default(),
-            lock_memory: false,
-            unix_socket: None,
-            io: Io::Auto,
-            memory: ProcessMemory(MEMORY_BYTES_ASSUMED),
-            max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
-            pending_total_yields: true,
-            resume: true,
-            failover_after: Duration::from_secs(30),
-            queue_balance: QueueBalance::SkipStuck,
-            sub_barrier: SubBarrier::Local,
-            enforcement: Enforcement::Compatible,
-        }
-    }
-}
-
 const DEFAULT_HOST: &str = "0.0.0.0";
 pub(super) const DEFAULT_PORT: u16 = 4222;
 
@@ -521,7 +456,7 @@ pub fn join_host_port(host: &str, port: u16) -> String {
 ///
 /// If authentication is [`required`](Self::required), the precedence is user list, token, single
 /// user.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, SmartDefault)]
 pub struct Authorization {
     /// The single user.
     pub user: Option<String>,
@@ -535,6 +470,7 @@ pub struct Authorization {
     /// they are set only with `strict_permissions`.
     pub permissions: Option<Arc<Permissions>>,
     /// How long a client may take to authenticate.
+    #[default(Duration::from_secs(2))]
     pub timeout: Duration,
     /// `auth_callout`.
     pub callout: Option<CalloutOptions>,
@@ -552,23 +488,6 @@ impl Authorization {
     #[must_use]
     pub fn required(&self) -> bool {
         !self.users.is_empty() || self.user.is_some() || self.token.is_some()
-    }
-}
-
-impl Default for Authorization {
-    fn default() -> Self {
-        Self {
-            user: None,
-            password: None,
-            token: None,
-            users: Vec::new(),
-            permissions: None,
-            timeout: Duration::from_secs(2),
-            callout: None,
-            present: false,
-            lists_users: false,
-            has_lost_users: false,
-        }
     }
 }
 

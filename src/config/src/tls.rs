@@ -12,6 +12,7 @@ use ringmesh_transport::tls;
 use ringmesh_transport::tls::names::{self, AlgorithmSupport};
 use ringmesh_transport::tls::ocsp::OcspPolicy;
 pub use ringmesh_transport::tls::{ClientAuth, HandshakeFirst};
+use smart_default::SmartDefault;
 
 use super::authorization::timeout_seconds;
 use super::syntax::parser::read_file;
@@ -19,17 +20,19 @@ use super::syntax::tree::{ConfigError, Node, Value, ValueKind};
 use super::{ocsp, unsupported};
 
 /// TLS options.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub struct TlsOptions {
     /// `cert_file` and `key_file`, or `certs`: the chains to choose from, the first one preferred.
     pub certificates: Vec<CertificateFiles>,
     /// `ca_file`: the roots to trust, as PEM; `None` trusts the system's.
     pub ca_file: Option<String>,
     /// `verify`: whether peers present a certificate. Routes and gateways always need one.
+    #[default(ClientAuth::Off)]
     pub verify: ClientAuth,
     /// `insecure`: do not check the certificate of the server that is dialled.
     pub insecure: bool,
     /// `timeout`: how long the handshake may take.
+    #[default(TLS_TIMEOUT_DEFAULT)]
     pub timeout: Duration,
     /// `min_version`.
     pub min_version: TlsVersion,
@@ -42,6 +45,7 @@ pub struct TlsOptions {
     /// configured URL.
     pub checks_known_urls: bool,
     /// `handshake_first`: perform the handshake before sending INFO.
+    #[default(HandshakeFirst::No)]
     pub handshake_first: HandshakeFirst,
     /// `connection_rate_limit`: handshakes per second; 0 is unlimited.
     pub connection_rate_limit: u32,
@@ -70,27 +74,6 @@ pub(super) enum Side {
     Hubs,
     /// Other outbound connections, which always start with the handshake.
     Outbound,
-}
-
-impl Default for TlsOptions {
-    fn default() -> Self {
-        Self {
-            certificates: Vec::new(),
-            ca_file: None,
-            verify: ClientAuth::Off,
-            insecure: false,
-            timeout: TLS_TIMEOUT_DEFAULT,
-            min_version: TlsVersion::Tls12,
-            pinned_certs: Vec::new(),
-            verify_and_map: false,
-            checks_known_urls: false,
-            handshake_first: HandshakeFirst::No,
-            connection_rate_limit: 0,
-            cipher_suites: Vec::new(),
-            curve_preferences: Vec::new(),
-            ocsp_peer: None,
-        }
-    }
 }
 
 impl TlsOptions {

@@ -13,6 +13,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_proto::connect::Connect;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_transport::tls::Tls;
+use smart_default::SmartDefault;
 
 use super::kind::{ConnectionKind, ProtocolState};
 use super::publisher::Publisher;
@@ -141,30 +142,22 @@ pub enum HeaderSupport {
 }
 
 /// The options from CONNECT. The defaults apply until one is received.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, SmartDefault)]
 pub struct ClientOptions {
     /// Acknowledge operations with `+OK`.
+    #[default(true)]
     pub verbose: bool,
     /// Validate publish subjects strictly.
+    #[default(true)]
     pub pedantic: bool,
     /// Deliver the client's messages to its own subscriptions.
+    #[default(true)]
     pub echo: bool,
     /// Header support.
+    #[default(HeaderSupport::No)]
     pub headers: HeaderSupport,
     /// The client accepts asynchronous INFO updates (protocol 1).
     pub async_info: bool,
-}
-
-impl Default for ClientOptions {
-    fn default() -> Self {
-        Self {
-            verbose: true,
-            pedantic: true,
-            echo: true,
-            headers: HeaderSupport::No,
-            async_info: false,
-        }
-    }
 }
 
 /// Progress of the initial CONNECT, PING, PONG exchange.

@@ -21,6 +21,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ringmesh_base::report::{JetStreamRequest, ReportRequest, ServerDetails, ShardReport};
+use smart_default::SmartDefault;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -39,19 +40,25 @@ use super::varz::{ProcessStats, Varz};
 use super::{ContentType, HttpReply, RequestCounts, Source, healthz, index, ui};
 
 /// The resources that the monitor may use.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, SmartDefault)]
 pub struct MonitorLimits {
     /// Maximum concurrent connections. At the limit, a new connection evicts the longest idle one.
+    #[default(64)]
     pub(crate) connections_max: usize,
     /// Maximum concurrent requests that scan all connections or subscriptions.
+    #[default(2)]
     pub(crate) scans_max: usize,
     /// The timeout for request headers and for idle connections.
+    #[default(Duration::from_secs(5))]
     pub(crate) header_timeout: Duration,
     /// The timeout for collecting a response from the shards.
+    #[default(Duration::from_secs(10))]
     pub(crate) response_timeout: Duration,
     /// The timeout for the shards' health check.
+    #[default(Duration::from_secs(2))]
     pub(crate) health_timeout: Duration,
     /// The timeout for a client to read a response. Enforced within twice this time.
+    #[default(Duration::from_secs(30))]
     pub(crate) read_timeout: Duration,
 }
 
@@ -60,19 +67,6 @@ impl MonitorLimits {
     #[must_use]
     pub fn with_connections(connections_max: usize) -> Self {
         Self { connections_max, ..Self::default() }
-    }
-}
-
-impl Default for MonitorLimits {
-    fn default() -> Self {
-        Self {
-            connections_max: 64,
-            scans_max: 2,
-            header_timeout: Duration::from_secs(5),
-            response_timeout: Duration::from_secs(10),
-            health_timeout: Duration::from_secs(2),
-            read_timeout: Duration::from_secs(30),
-        }
     }
 }
 

@@ -7,17 +7,23 @@ use std::borrow::Cow;
 use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
+use smart_default::SmartDefault;
 
 use super::diagnostics;
 
 /// The options of a CONNECT.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// The defaults apply before CONNECT, and to omitted keys.
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub struct Connect {
     /// Whether the server acknowledges each PUB, SUB and so on with `+OK`.
+    #[default(true)]
     pub verbose: bool,
     /// Whether published subjects are checked.
+    #[default(true)]
     pub pedantic: bool,
     /// Whether the client gets its own messages.
+    #[default(true)]
     pub echo: bool,
     /// Whether the client supports headers.
     pub headers: bool,
@@ -47,31 +53,6 @@ pub struct Connect {
     pub lang: Option<Box<str>>,
     /// The client library's version.
     pub version: Option<Box<str>>,
-}
-
-impl Default for Connect {
-    /// The options before CONNECT, and the defaults of omitted keys.
-    fn default() -> Self {
-        Self {
-            verbose: true,
-            pedantic: true,
-            echo: true,
-            headers: false,
-            no_responders: false,
-            tls_required: false,
-            protocol: 0,
-            account_used: false,
-            user: None,
-            pass: None,
-            auth_token: None,
-            jwt: None,
-            nkey: None,
-            sig: None,
-            name: None,
-            lang: None,
-            version: None,
-        }
-    }
 }
 
 impl Connect {

@@ -2,6 +2,7 @@
 
 use ringmesh_base::json::is_default;
 use serde::Serialize;
+use smart_default::SmartDefault;
 
 use super::info::COMPATIBLE_VERSION;
 use super::leaf_handshake::ExtensionRequest;
@@ -9,10 +10,11 @@ use super::route_info::{MESSAGE_TRACES, line};
 
 /// A leaf node's CONNECT, in nats-server's field order.
 #[serde_with::apply(_ => #[serde(skip_serializing_if = "is_default")])]
-#[derive(Clone, Serialize)]
+#[derive(Clone, Serialize, SmartDefault)]
 pub struct HubConnect {
     /// The version of this server.
     #[serde_with(skip_apply)]
+    #[default(COMPATIBLE_VERSION)]
     pub version: &'static str,
     /// The user's public nkey.
     pub nkey: Option<String>,
@@ -49,17 +51,20 @@ pub struct HubConnect {
     pub isolate: bool,
     /// How the connection is compressed.
     #[serde_with(skip_apply)]
+    #[default("off")]
     pub compress_mode: &'static str,
     /// The account that the connection belongs to on this server, which is remote to the hub.
     #[serde_with(skip_apply)]
     pub remote_account: String,
     /// The server protocol version.
     #[serde_with(skip_apply)]
+    #[default(MESSAGE_TRACES)]
     pub protocol: i64,
     /// The request to extend the hub's JetStream. `None` if the leaf node does not ask for that.
     pub ringmesh_extension: Option<ExtensionRequest>,
     /// Tells the hub that this server is Ringmesh.
     #[serde(rename = "ringmesh")]
+    #[default(true)]
     pub is_ringmesh: bool,
     /// This server sends its clients' `$JS.API` requests to the hub, because the account has an
     /// empty `default_js_domain`.
@@ -67,36 +72,6 @@ pub struct HubConnect {
     /// The [request](crate::resume::Request) for a resumable session, which survives the failure of
     /// its TCP connection; empty for none.
     pub ringmesh_session: String,
-}
-
-impl Default for HubConnect {
-    fn default() -> Self {
-        Self {
-            version: COMPATIBLE_VERSION,
-            nkey: None,
-            jwt: None,
-            sig: None,
-            user: None,
-            pass: None,
-            auth_token: None,
-            server_id: String::new(),
-            domain: String::new(),
-            name: String::new(),
-            is_hub: false,
-            cluster: String::new(),
-            headers: false,
-            jetstream: false,
-            deny_pub: Vec::new(),
-            isolate: false,
-            compress_mode: "off",
-            remote_account: String::new(),
-            protocol: MESSAGE_TRACES,
-            ringmesh_extension: None,
-            is_ringmesh: true,
-            ringmesh_uses_api: false,
-            ringmesh_session: String::new(),
-        }
-    }
 }
 
 impl HubConnect {

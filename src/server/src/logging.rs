@@ -23,6 +23,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use ringmesh_base::files;
 use ringmesh_config::LogFormat;
+use smart_default::SmartDefault;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
@@ -44,7 +45,7 @@ pub(crate) fn abort(text: impl fmt::Display) -> ! {
 }
 
 /// Logging options.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub(crate) struct LogOptions {
     /// The file; standard error without one.
     pub(crate) file: Option<PathBuf>,
@@ -53,6 +54,7 @@ pub(crate) struct LogOptions {
     /// The format of lines.
     pub(crate) format: LogFormat,
     /// Whether lines begin with the time.
+    #[default(true)]
     pub(crate) time: bool,
     /// Whether the time is in UTC instead of local time.
     pub(crate) utc: bool,
@@ -64,22 +66,6 @@ pub(crate) struct LogOptions {
     pub(crate) file_bytes_max: u64,
     /// The number of files to keep, including the current one; zero keeps all.
     pub(crate) files_max: usize,
-}
-
-impl Default for LogOptions {
-    fn default() -> Self {
-        Self {
-            file: None,
-            syslog: None,
-            format: LogFormat::Text,
-            time: true,
-            utc: false,
-            debug: false,
-            trace: false,
-            file_bytes_max: 0,
-            files_max: 0,
-        }
-    }
 }
 
 /// A handle to the process-wide logger. Flushes on drop.

@@ -11,6 +11,7 @@ pub(super) mod settings;
 use std::time::Duration;
 
 use ringmesh_transport::{Compression, Mode};
+use smart_default::SmartDefault;
 
 use super::options::{Advertise, WriteTimeout};
 use super::tls::{TlsOptions, default_auth_timeout};
@@ -18,14 +19,18 @@ use permissions::RoutePermissions;
 use route_url::{CLUSTER_PORT_DEFAULT, RouteUrl};
 
 /// `cluster {}` and its flags.
-#[derive(Clone, PartialEq)]
+///
+/// The default listens on the default port, with no routes.
+#[derive(Clone, PartialEq, SmartDefault)]
 pub struct ClusterOptions {
     /// `name`; `None` lets the servers of the cluster agree on a generated one.
     pub name: Option<String>,
     /// `host`, `net` or the host of `listen`: the address to listen on.
+    #[default("0.0.0.0")]
     pub host: String,
     /// `port` or the port of `listen`; 0 picks an ephemeral port. `None` disables routes, leaving
     /// only the name. The server stores the bound port here for comparison on reload.
+    #[default(Some(CLUSTER_PORT_DEFAULT))]
     pub port: Option<u16>,
     /// `advertise`, `cluster_advertise`: the address advertised to other servers.
     pub advertise: Option<Advertise>,
@@ -36,26 +41,34 @@ pub struct ClusterOptions {
     /// `authorization`, or `user` and `password`: the credentials required of routes.
     pub authorization: Option<RouteAuthorization>,
     /// `authorization.timeout`: how long a route may take to authenticate.
+    #[default(default_auth_timeout(None))]
     pub auth_timeout: Duration,
     /// `connect_retries`: retries for a discovered route. Configured routes retry forever.
     pub connect_retries: u32,
     /// `connect_backoff`: exponential backoff from 1 to 30 seconds.
     pub connect_backoff: bool,
     /// `pool_size`: pooled connections per server; `None` disables pooling.
+    #[default(Some(POOL_SIZE_DEFAULT))]
     pub pool_size: Option<u16>,
     /// `accounts`: pinned accounts, which have dedicated routes. Includes the system account when
     /// pooling is enabled.
+    #[default(vec!["$SYS".into()])]
     pub accounts: Vec<String>,
     /// `compression`.
+    #[default(Mode::Accept)]
     pub compression: Mode,
     /// `compression.rtt_thresholds`: one to four RTT limits for the levels of `s2_auto`
     /// (uncompressed, fast, better). Zero skips a level.
+    #[default(Compression::THRESHOLDS.to_vec())]
     pub rtt_thresholds: Vec<Duration>,
     /// `ping_interval`, at most [`PING_INTERVAL_MAX`].
+    #[default(PING_INTERVAL_MAX)]
     pub ping_interval: Duration,
     /// `ping_max`: outstanding PINGs before a route is stale.
+    #[default(2)]
     pub ping_max: u32,
     /// `write_deadline`: how long queued bytes may make no progress.
+    #[default(Duration::from_secs(10))]
     pub write_deadline: Duration,
     /// `write_timeout`: what happens at the deadline.
     pub write_timeout: WriteTimeout,
@@ -64,6 +77,7 @@ pub struct ClusterOptions {
     /// `tls`: mutual TLS; `None` is plaintext.
     pub tls: Option<TlsOptions>,
     /// `max_pending` (Ringmesh only): maximum pending bytes per route.
+    #[default(MAX_PENDING_DEFAULT)]
     pub max_pending: u64,
     /// Whether the operator has set `max_pending`. A silent peer's queue may outgrow the default.
     pub is_max_pending_set: bool,
@@ -92,36 +106,6 @@ impl ClusterOptions {
     pub(crate) fn disable_routes(&mut self) {
         self.port = None;
         self.routes.clear();
-    }
-}
-
-impl Default for ClusterOptions {
-    /// Listens on the default port, with no routes.
-    fn default() -> Self {
-        Self {
-            name: None,
-            host: "0.0.0.0".into(),
-            port: Some(CLUSTER_PORT_DEFAULT),
-            advertise: None,
-            no_advertise: false,
-            routes: Vec::new(),
-            authorization: None,
-            auth_timeout: default_auth_timeout(None),
-            connect_retries: 0,
-            connect_backoff: false,
-            pool_size: Some(POOL_SIZE_DEFAULT),
-            accounts: vec!["$SYS".into()],
-            compression: Mode::Accept,
-            rtt_thresholds: Compression::THRESHOLDS.to_vec(),
-            ping_interval: PING_INTERVAL_MAX,
-            ping_max: 2,
-            write_deadline: Duration::from_secs(10),
-            write_timeout: WriteTimeout::Default,
-            permissions: None,
-            tls: None,
-            max_pending: MAX_PENDING_DEFAULT,
-            is_max_pending_set: false,
-        }
     }
 }
 

@@ -7,57 +7,42 @@ use ringmesh_routing::outbound::OutboundLimits;
 use ringmesh_transport::Mode;
 use ringmesh_transport::tls::user::ServerNames;
 use ringmesh_transport::tls::{TlsAcceptor, TlsConnector};
+use smart_default::SmartDefault;
 
 use super::session::SubjectRule;
 use crate::watermarks::WritePolicy;
 
-impl Default for RouteOptions {
-    /// The options of a standalone server.
-    fn default() -> Self {
-        Self {
-            enabled: false,
-            outbound: OutboundLimits {
-                max_pending: 512 << 20,
-                write_deadline: Duration::from_secs(10),
-                is_strict: false,
-            },
-            write_policy: WritePolicy::Default,
-            auth_timeout: None,
-            ping_interval: Duration::from_secs(30),
-            ping_max: 2,
-            pool_size: 1,
-            has_system_account: true,
-            import: SubjectRule::default(),
-            export: SubjectRule::default(),
-            compression: Mode::Accept,
-            thresholds: Vec::new(),
-            barrier: false,
-            is_resumable: true,
-            failover_after: Duration::from_secs(30),
-            tls: None,
-        }
-    }
-}
-
 /// The options of routes.
-#[derive(Clone)]
+///
+/// The default is for a standalone server.
+#[derive(Clone, SmartDefault)]
 #[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct RouteOptions {
     /// Whether clustering is enabled.
     pub enabled: bool,
     /// The outbound buffer limits of one route.
+    #[default(OutboundLimits {
+        max_pending: 512 << 20,
+        write_deadline: Duration::from_secs(10),
+        is_strict: false,
+    })]
     pub outbound: OutboundLimits,
     /// `cluster.write_timeout`.
+    #[default(WritePolicy::Default)]
     pub write_policy: WritePolicy,
     /// The timeout for the CONNECT of an inbound route, if authentication is required.
     pub auth_timeout: Option<Duration>,
     /// The keepalive interval.
+    #[default(Duration::from_secs(30))]
     pub ping_interval: Duration,
     /// The number of outstanding PINGs at which a route is stale.
+    #[default(2)]
     pub ping_max: u32,
     /// The number of pooled routes per peer.
+    #[default(1)]
     pub pool_size: u16,
     /// False with `no_system_account`.
+    #[default(true)]
     pub has_system_account: bool,
     /// The subjects on which this server accepts messages from routes. It tells its peers only of
     /// subscriptions to these subjects.
@@ -68,6 +53,7 @@ pub struct RouteOptions {
     /// The mode that a reload applies to open routes. It changes only routes that are already
     /// compressed. If this mode does not compress, those routes keep the mode that they have
     /// negotiated.
+    #[default(Mode::Accept)]
     pub compression: Mode,
     /// The RTT thresholds of `s2_auto`.
     pub thresholds: Vec<Duration>,
@@ -75,8 +61,10 @@ pub struct RouteOptions {
     pub barrier: bool,
     /// Whether links to Ringmesh peers have resumable sessions. It applies to gateways and leaf
     /// nodes too.
+    #[default(true)]
     pub is_resumable: bool,
     /// How long the peer of such a session may be silent before another server may take its place.
+    #[default(Duration::from_secs(30))]
     pub failover_after: Duration,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<RouteTls>>,
