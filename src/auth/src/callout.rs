@@ -107,6 +107,8 @@ pub struct Callout {
 }
 
 /// The client to authenticate.
+#[derive(derive_more::Debug)]
+#[debug("CalloutClient {{ cid: {cid:?}, .. }}")] // Omits the secrets.
 pub struct CalloutClient {
     /// The connection id.
     pub cid: u64,
@@ -695,12 +697,6 @@ fn pem(certificate: &[u8]) -> String {
 impl fmt::Debug for ServerKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServerKeys").field("id", &self.id()).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for CalloutClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CalloutClient").field("cid", &self.cid).finish_non_exhaustive()
     }
 }
 

@@ -8,8 +8,6 @@
 //! This module extends the `Authenticator`, which checks the logins of one listener. Its `Rule` is
 //! the configured kind of credentials, and only a list of users has names to map a certificate to.
 
-use std::fmt;
-
 use ringmesh_transport::tls;
 
 use super::{Anonymous, Authenticator, Credentials, Entry, Rule};
@@ -26,23 +24,16 @@ pub struct CertificatePolicy {
 }
 
 /// A violation of a [`CertificatePolicy`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     /// The peer presented no certificate that the listener trusts. An auth callout cannot override
     /// that.
+    #[error("Listener requires a trusted client certificate")]
     Missing,
     /// The certificate matches no user that is allowed on this connection type. An auth callout
     /// may still admit the peer.
+    #[error("User in cert, not found")]
     UnknownUser,
-}
-
-impl fmt::Display for CertificateError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Missing => "Listener requires a trusted client certificate",
-            Self::UnknownUser => "User in cert, not found",
-        })
-    }
 }
 
 impl Authenticator {

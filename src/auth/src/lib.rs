@@ -89,7 +89,7 @@ pub struct AuthConfig {
 }
 
 /// An authentication method.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
 pub enum AuthMethod {
     /// No authentication.
     #[default]
@@ -97,15 +97,18 @@ pub enum AuthMethod {
     /// A single user. An empty name disables authentication.
     User(User),
     /// A plaintext or bcrypt token. An empty token disables authentication.
+    #[debug("Token")]
     Token(String),
     /// A user list. An empty list has no user that could log in.
     Users(Vec<User>),
     /// Operator mode: a user JWT, signed by one of the accounts that the `Trust` lists.
+    #[debug("Jwts")]
     Jwts(Trust),
 }
 
 /// A configured user.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+#[debug("User {{ name: {name:?}, .. }}")] // Omits the secrets.
 pub struct User {
     /// The case-sensitive name, or the public nkey.
     pub name: String,
@@ -129,7 +132,8 @@ pub struct User {
 /// The credentials of a connection, from CONNECT and from TLS. An empty string counts as absent.
 ///
 /// The default is a TCP client without credentials.
-#[derive(Clone, Copy, SmartDefault)]
+#[derive(Clone, Copy, SmartDefault, derive_more::Debug)]
+#[debug("Credentials {{ user: {user:?}, .. }}")] // Omits the secrets.
 pub struct Credentials<'a> {
     /// `user`
     pub user: Option<&'a str>,
@@ -287,7 +291,8 @@ pub enum Recheck {
 }
 
 /// A bcrypt secret to compare.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("HashJob {{ identity: {identity:?}, .. }}")] // Omits the secrets.
 pub struct HashJob {
     hash: Arc<str>,
     secret: Box<str>,
@@ -767,39 +772,9 @@ impl HashJob {
     }
 }
 
-impl fmt::Debug for AuthMethod {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::None => f.write_str("None"),
-            Self::User(user) => f.debug_tuple("User").field(user).finish(),
-            Self::Token(_) => f.write_str("Token"),
-            Self::Users(users) => f.debug_tuple("Users").field(users).finish(),
-            Self::Jwts(_) => f.write_str("Jwts"),
-        }
-    }
-}
-
-impl fmt::Debug for User {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for Credentials<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
-    }
-}
-
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.credentials().fmt(f)
-    }
-}
-
-impl fmt::Debug for HashJob {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HashJob").field("identity", &self.identity).finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,5 @@
 //! NKey authentication: the client signs the nonce from INFO.
 
-use std::fmt;
-
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
 use ringmesh_base::secrets::Secrets;
@@ -9,27 +7,20 @@ use ringmesh_base::secrets::Secrets;
 use crate::jwt::is_public_key;
 
 /// A nonce signature error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     /// The signature is missing.
+    #[error("Signature missing")]
     Missing,
     /// Neither URL-safe nor standard base64.
+    #[error("Signature not valid base64")]
     NotBase64,
     /// Verification failed.
+    #[error("Signature not verified")]
     NotVerified,
     /// The user requires a client certificate.
+    #[error("User requires a client certificate")]
     NoCertificate,
-}
-
-impl fmt::Display for SignatureError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Missing => "Signature missing",
-            Self::NotBase64 => "Signature not valid base64",
-            Self::NotVerified => "Signature not verified",
-            Self::NoCertificate => "User requires a client certificate",
-        })
-    }
 }
 
 /// Whether a text is the public key of a user.

@@ -1,8 +1,6 @@
 //! The credentials with which this server logs in to another server: a user's nkey seed, or a
 //! `.creds` file from `nsc`, which has a JWT and a seed.
 
-use std::fmt;
-
 use data_encoding::BASE64URL_NOPAD;
 use nkeys::{KeyPair, KeyPairType};
 
@@ -13,14 +11,9 @@ pub struct UserKey {
 }
 
 /// The input contains no user seed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("no seed of a user in it; a post-quantum key is not supported yet")]
 pub struct NoUserKey;
-
-impl fmt::Display for NoUserKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no seed of a user in it; a post-quantum key is not supported yet")
-    }
-}
 
 impl UserKey {
     /// Parses a user seed.

@@ -4,7 +4,6 @@
 //! value does not stop the reading: `take` records the error and returns `None`. Once the top-level
 //! options are known, the settings are validated into `GatewayOptions`.
 
-use std::fmt;
 use std::time::Duration;
 
 use ringmesh_base::duration::{quote, show};
@@ -66,19 +65,13 @@ impl GatewayOptions {
 }
 
 /// A user and a password.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+#[debug("GatewayLogin {{ user: {user:?}, .. }}")] // Omits the secrets.
 pub struct GatewayLogin {
     /// The name.
     pub user: String,
     /// The password, plaintext or bcrypt.
     pub password: String,
-}
-
-/// Redacts the password.
-impl fmt::Debug for GatewayLogin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GatewayLogin").field("user", &self.user).finish_non_exhaustive()
-    }
 }
 
 /// A remote gateway.

@@ -1,9 +1,8 @@
 //! The `io` option.
 
-use std::fmt;
-
 /// The I/O backend of the shards.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum Io {
     /// io_uring if available, otherwise epoll.
     #[default]
@@ -23,15 +22,5 @@ impl Io {
             "epoll" => Ok(Self::Epoll),
             _ => Err("io must be 'auto', 'uring' or 'epoll'".into()),
         }
-    }
-}
-
-impl fmt::Display for Io {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Auto => "auto",
-            Self::Uring => "uring",
-            Self::Epoll => "epoll",
-        })
     }
 }

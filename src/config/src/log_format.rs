@@ -1,9 +1,8 @@
 //! The `log_format` option.
 
-use std::fmt;
-
 /// The format of log lines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum LogFormat {
     /// nats-server's format.
     #[default]
@@ -20,14 +19,5 @@ impl LogFormat {
             "json" => Ok(Self::Json),
             _ => Err("log_format must be 'text' or 'json'".into()),
         }
-    }
-}
-
-impl fmt::Display for LogFormat {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Text => "text",
-            Self::Json => "json",
-        })
     }
 }

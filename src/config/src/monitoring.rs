@@ -1,7 +1,5 @@
 //! `http_users` and `metrics_prefix`: the options of the monitoring port that nats-server lacks.
 
-use std::fmt;
-
 use ringmesh_base::duration::quote;
 
 use crate::keys::decode;
@@ -17,19 +15,13 @@ pub struct MonitoringOptions {
 }
 
 /// A user of the monitoring port.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("HttpUser {{ name: {name:?}, .. }}")] // Omits the secrets.
 pub struct HttpUser {
     /// The name, which is not empty and has no colon.
     pub name: String,
     /// The password in plaintext, or its bcrypt hash. It is not empty.
     pub password: String,
-}
-
-/// Redacts the password.
-impl fmt::Debug for HttpUser {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("HttpUser").field("name", &self.name).finish_non_exhaustive()
-    }
 }
 
 /// Parses `http_users`. An empty list is an error, because it would leave the port open.

@@ -4,7 +4,6 @@
 //! validated, including constraints between options, so no other code repeats the checks.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -492,7 +491,8 @@ impl Authorization {
 }
 
 /// One entry of `users`, in `authorization` or in an account.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+#[debug("User {{ user: {user:?}, .. }}")] // Omits the secrets.
 pub struct User {
     /// The name, never empty.
     pub user: String,
@@ -508,18 +508,14 @@ pub struct User {
     pub rate_limit: ringmesh_auth::RateLimit,
 }
 
-impl fmt::Debug for User {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("User").field("user", &self.user).finish_non_exhaustive()
-    }
-}
-
 /// The policy when a write makes no progress for `write_deadline`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum WriteTimeout {
     /// Like `Retry`, but a server that has also sent nothing is closed at the second deadline, or
     /// at the first if its link stops publishers.
     #[default]
+    #[display("")]
     Default,
     /// Close the connection.
     Close,
@@ -528,23 +524,15 @@ pub enum WriteTimeout {
     Retry,
 }
 
-impl fmt::Display for WriteTimeout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Default => "",
-            Self::Close => "close",
-            Self::Retry => "retry",
-        })
-    }
-}
-
 /// The number of shards (event loop threads).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
 pub enum Shards {
     /// The server chooses.
     #[default]
+    #[display("auto")]
     Auto,
     /// A fixed count, from 1 to 64.
+    #[display("{_0}")]
     Count(u8),
 }
 
@@ -564,17 +552,9 @@ impl Shards {
     }
 }
 
-impl fmt::Display for Shards {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Auto => f.write_str("auto"),
-            Self::Count(count) => write!(f, "{count}"),
-        }
-    }
-}
-
 /// Whether a shard spins for a while before it sleeps.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum BusyPoll {
     /// Never spin.
     #[default]
@@ -582,6 +562,7 @@ pub enum BusyPoll {
     /// Never sleep; for dedicated cores.
     Always,
     /// Spin for this long after receiving data or being woken by another thread, and then sleep.
+    #[display("{}", duration::show(*_0))]
     For(Duration),
 }
 
@@ -602,18 +583,9 @@ impl BusyPoll {
     }
 }
 
-impl fmt::Display for BusyPoll {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Off => f.write_str("off"),
-            Self::Always => f.write_str("always"),
-            Self::For(time) => f.write_str(&duration::show(*time)),
-        }
-    }
-}
-
 /// How the member of a queue group is selected for a request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum QueueBalance {
     /// At random, but skips members that are stuck, unless most members are.
     #[default]
@@ -626,32 +598,13 @@ pub enum QueueBalance {
     Nearest,
 }
 
-impl fmt::Display for QueueBalance {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::SkipStuck => "skip_stuck",
-            Self::LeastRequests => "least_requests",
-            Self::Nearest => "nearest",
-            Self::Random => "random",
-        })
-    }
-}
-
 /// The guarantee that a PONG gives for subscriptions made before the PING.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "snake_case")]
 pub enum SubBarrier {
     /// The subscriptions are active on this server.
     #[default]
     Local,
     /// The subscriptions are active on every server of the cluster.
     Cluster,
-}
-
-impl fmt::Display for SubBarrier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Local => "local",
-            Self::Cluster => "cluster",
-        })
-    }
 }

@@ -3,7 +3,8 @@
 use ringmesh_base::duration::quote;
 
 /// A `--signal` command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub enum ServerSignal {
     /// `stop`: SIGKILL.
     Stop,
@@ -16,27 +17,15 @@ pub enum ServerSignal {
     /// `reload`: SIGHUP, reloads the configuration.
     Reload,
     /// `ldm`: SIGUSR2, lame duck mode.
+    #[display("ldm")]
     LameDuck,
 }
 
 impl ServerSignal {
-    /// The word on the command line, which error texts repeat.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Stop => "stop",
-            Self::Quit => "quit",
-            Self::Term => "term",
-            Self::Reopen => "reopen",
-            Self::Reload => "reload",
-            Self::LameDuck => "ldm",
-        }
-    }
-
     fn parse(word: &str) -> Result<Self, String> {
         [Self::Stop, Self::Quit, Self::Term, Self::Reopen, Self::Reload, Self::LameDuck]
             .into_iter()
-            .find(|signal| signal.word() == word)
+            .find(|signal| signal.to_string() == word)
             .ok_or_else(|| format!("unknown signal {}", quote(word)))
     }
 }

@@ -1,17 +1,18 @@
 //! `remote_syslog`: the address of a syslog receiver.
 
-use std::fmt;
-
 use crate::cluster::route_url::{RouteUrl, Url};
 
 /// Where a syslog daemon receives lines.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum SyslogReceiver {
     /// `udp://host:port`, as `host:port`.
+    #[display("udp://{_0}")]
     Udp(String),
     /// `tcp://host:port`, as `host:port`.
+    #[display("tcp://{_0}")]
     Tcp(String),
     /// `unix:///path`, as the path.
+    #[display("unix://{_0}")]
     Unix(String),
 }
 
@@ -33,16 +34,6 @@ impl SyslogReceiver {
             "tcp" => Ok(Some(Self::Tcp(address()?))),
             "unix" if !url.path.is_empty() => Ok(Some(Self::Unix(url.path))),
             _ => Err(INVALID),
-        }
-    }
-}
-
-impl fmt::Display for SyslogReceiver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Udp(address) => write!(f, "udp://{address}"),
-            Self::Tcp(address) => write!(f, "tcp://{address}"),
-            Self::Unix(path) => write!(f, "unix://{path}"),
         }
     }
 }

@@ -84,7 +84,8 @@ pub struct RouteUrl {
 }
 
 /// A user and a password.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Debug)]
+#[debug("RouteAuth {{ user: {user:?}, .. }}")] // Omits the secrets.
 pub struct RouteAuth {
     /// The user.
     pub user: String,
@@ -123,12 +124,5 @@ impl RouteUrl {
 impl fmt::Debug for RouteUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "nats-route://{}", Endpoint::new(&self.host, self.port))
-    }
-}
-
-/// Omits the password.
-impl fmt::Debug for RouteAuth {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RouteAuth").field("user", &self.user).finish_non_exhaustive()
     }
 }

@@ -20,7 +20,8 @@ use super::{
 };
 
 /// A monitoring endpoint with a JSON response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Body {
     /// General server information.
     Varz,

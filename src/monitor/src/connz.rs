@@ -12,6 +12,7 @@ use ringmesh_auth::is_public_user_key;
 use ringmesh_base::report::{CertificateReport, ConnectionReport, SubscriptionReport};
 use ringmesh_base::subject::overlap;
 use ringmesh_ring::{Clocks, Time};
+use serde::de::{IntoDeserializer, value};
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_zero, time, uptime};
@@ -112,7 +113,8 @@ enum StateFilter {
 }
 
 /// The sort order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
 enum Sort {
     Cid,
     Subs,
@@ -284,24 +286,9 @@ impl StateFilter {
 
 impl Sort {
     fn parse(text: &str, state: StateFilter) -> Result<Self, String> {
-        let sort = match text {
-            "" | "cid" | "start" => Self::Cid,
-            "subs" => Self::Subs,
-            "pending" => Self::Pending,
-            "msgs_to" => Self::MsgsTo,
-            "msgs_from" => Self::MsgsFrom,
-            "bytes_to" => Self::BytesTo,
-            "bytes_from" => Self::BytesFrom,
-            "last" => Self::Last,
-            "idle" => Self::Idle,
-            "uptime" => Self::Uptime,
-            "stop" => Self::Stop,
-            "reason" => Self::Reason,
-            "rtt" => Self::Rtt,
-            "lag" => Self::Lag,
-            "busy" => Self::Busy,
-            _ => return Err(format!("invalid sorting option: {text}")),
-        };
+        let name = if matches!(text, "" | "start") { "cid" } else { text };
+        let sort: Result<_, value::Error> = Self::deserialize(name.into_deserializer());
+        let sort = sort.map_err(|_| format!("invalid sorting option: {text}"))?;
         if matches!(sort, Self::Stop | Self::Reason) && state != StateFilter::Closed {
             return Err(format!("sort by {text} only valid on closed connections"));
         }

@@ -21,6 +21,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ringmesh_base::report::{JetStreamRequest, ReportRequest, ServerDetails, ShardReport};
+use serde::Deserialize;
+use serde::de::value::{self, StrDeserializer};
 use smart_default::SmartDefault;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -341,21 +343,11 @@ impl Endpoint {
             "" if has_base => Self::Index,
             "/metrics" => Self::Metrics,
             "/ui/data" => Self::Survey,
-            "/varz" => Self::Body(Body::Varz),
-            "/connz" => Self::Body(Body::Connz),
-            "/subsz" | "/subscriptionsz" => Self::Body(Body::Subsz),
-            "/healthz" => Self::Body(Body::Healthz),
-            "/routez" => Self::Body(Body::Routez),
-            "/accountz" => Self::Body(Body::Accountz),
-            "/accstatz" => Self::Body(Body::Accstatz),
-            "/gatewayz" => Self::Body(Body::Gatewayz),
-            "/leafz" => Self::Body(Body::Leafz),
-            "/raftz" => Self::Body(Body::Raftz),
-            "/jsz" => Self::Body(Body::Jsz),
-            "/latencyz" => Self::Body(Body::Latencyz),
-            "/servicez" => Self::Body(Body::Servicez),
-            "/slowz" => Self::Body(Body::Slowz),
-            _ => return None,
+            "/subscriptionsz" => Self::Body(Body::Subsz),
+            _ => {
+                let name = StrDeserializer::<value::Error>::new(path.strip_prefix('/')?);
+                Self::Body(Body::deserialize(name).ok()?)
+            }
         })
     }
 

@@ -124,16 +124,9 @@ impl Connect {
 
 /// An invalid CONNECT, which closes the connection without `-ERR`. The message contains no value
 /// from the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct ConnectError(Box<str>);
-
-impl fmt::Display for ConnectError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for ConnectError {}
 
 struct OptionsVisitor<'a>(&'a mut Connect);
 

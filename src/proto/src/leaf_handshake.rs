@@ -5,8 +5,6 @@
 //! has the leaf node's account and permissions. Fields that begin with `ringmesh_` are extensions,
 //! which nats-server ignores. With one of them, a leaf node asks to extend the hub's JetStream.
 
-use std::fmt;
-
 use ringmesh_base::json::is_default;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +12,8 @@ use super::info::{API_LEVEL, COMPATIBLE_VERSION, LANGUAGE};
 use super::route_info::{MESSAGE_TRACES, SubjectRules, lenient, line};
 
 /// The version of a server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{}.{}.{}", _0[0], _0[1], _0[2])]
 pub struct Version(pub [u32; 3]);
 
 impl Version {
@@ -28,13 +27,6 @@ impl Version {
         });
         let version = Self([parts.next()??, parts.next()??, parts.next()??]);
         parts.next().is_none().then_some(version)
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self([major, minor, patch]) = self;
-        write!(f, "{major}.{minor}.{patch}")
     }
 }
 
@@ -87,38 +79,31 @@ pub struct ExtensionRequest {
 }
 
 /// A hub's response to an [`ExtensionRequest`].
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum ExtensionVerdict {
     /// The connection may carry JetStream's subjects.
+    #[display("accepted")]
     Accepted,
     /// The hub has no JetStream.
+    #[display("the hub has no JetStream")]
     NoJetStream,
     /// The hub's JetStream has no metadata group that others can join.
+    #[display("the hub is not a cluster")]
     Standalone,
     /// The domains differ.
+    #[display("the domains differ")]
     OtherDomain,
     /// Only one end is bound to its system account.
+    #[display("the connection is bound to the system account on one side only")]
     OtherAccount,
     /// Permissions, deny lists, isolation or reversed roles restrict the connection.
+    #[display("permissions, deny lists, isolation or hub restrict the connection")]
     Restricted,
     /// The hub gave no verdict that this version knows.
     #[serde(other)]
+    #[display("the hub is a nats-server, or another version of Ringmesh")]
     Unsupported,
-}
-
-impl fmt::Display for ExtensionVerdict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Accepted => "accepted",
-            Self::NoJetStream => "the hub has no JetStream",
-            Self::Standalone => "the hub is not a cluster",
-            Self::OtherDomain => "the domains differ",
-            Self::OtherAccount => "the connection is bound to the system account on one side only",
-            Self::Restricted => "permissions, deny lists, isolation or hub restrict the connection",
-            Self::Unsupported => "the hub is a nats-server, or another version of Ringmesh",
-        })
-    }
 }
 
 /// The INFO with which each end starts to share JetStream over a connection whose verdict was

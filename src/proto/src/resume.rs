@@ -26,7 +26,6 @@
 //! Neither side sends anything before it has the previous step. No input is therefore in transit
 //! while a server passes the new connection to the shard that has the session.
 
-use std::fmt;
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -47,7 +46,8 @@ pub struct Ticket {
 }
 
 /// 128 random bits. They are compared in constant time, and `Debug` omits them.
-#[derive(Clone, Copy, Eq)]
+#[derive(Clone, Copy, Eq, derive_more::Debug)]
+#[debug("Secret(..)")]
 pub struct Secret(pub [u8; 16]);
 
 /// The request to continue a session on a new connection.
@@ -184,12 +184,6 @@ impl SessionLine {
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
     }
 }
 

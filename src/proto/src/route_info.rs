@@ -7,7 +7,6 @@
 //! Invariant: encoding and parsing round-trip.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use ringmesh_base::json::{self, is_default};
 use serde::de::DeserializeOwned;
@@ -160,7 +159,8 @@ pub struct SubjectRules {
 }
 
 /// The CONNECT of a soliciting server.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("RouteConnect {{ name: {name:?}, cluster: {cluster:?}, user: {user:?}, .. }}")]
 #[serde(default)]
 pub struct RouteConnect {
     /// Always true.
@@ -214,7 +214,8 @@ pub struct RouteConnect {
 }
 
 /// Invalid JSON, which closes the connection without `-ERR`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a JSON object with the known keys")]
 pub struct RouteInfoError;
 
 impl RouteInfo {
@@ -258,25 +259,6 @@ impl RouteConnect {
         line(out, b"CONNECT ", self, b"\r\n");
     }
 }
-
-/// Without the password.
-impl fmt::Debug for RouteConnect {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RouteConnect")
-            .field("name", &self.name)
-            .field("cluster", &self.cluster)
-            .field("user", &self.user)
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Display for RouteInfoError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not a JSON object with the known keys")
-    }
-}
-
-impl std::error::Error for RouteInfoError {}
 
 /// Like [`parse_keys`], with all keys of `T`.
 pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, RouteInfoError> {

@@ -239,7 +239,8 @@ fn is_ours(target: &str) -> bool {
     name.starts_with("ringmesh") || name == FATAL
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 enum Severity {
     Fatal,
     Error,
@@ -272,18 +273,6 @@ impl Severity {
             Self::Trace => "TRC",
         }
     }
-
-    /// The name that log collectors recognise.
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Fatal => "fatal",
-            Self::Error => "error",
-            Self::Warn => "warn",
-            Self::Info => "info",
-            Self::Debug => "debug",
-            Self::Trace => "trace",
-        }
-    }
 }
 
 /// A line in [`LogFormat::Json`].
@@ -291,7 +280,7 @@ impl Severity {
 struct JsonLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     time: Option<String>,
-    level: &'static str,
+    level: Severity,
     pid: u32,
     msg: &'a str,
 }
@@ -432,7 +421,7 @@ impl Writer {
                 .strftime("%Y-%m-%dT%H:%M:%S%.6f%:z")
                 .to_string()
         });
-        let level = line.severity.name();
+        let level = line.severity;
         let pid = std::process::id();
         serde_json::to_writer(&mut self.batch, &JsonLine { time, level, pid, msg: &line.text })
             .expect("writing to memory does not fail");

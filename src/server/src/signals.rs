@@ -87,7 +87,7 @@ impl Drop for SignalListener {
 /// # Errors
 /// The text to print after the program's name; the exit status is 1 then, otherwise 0.
 pub fn send(request: &SignalRequest, program: &str) -> Result<(), String> {
-    let word = request.signal.word();
+    let word = request.signal.to_string();
     let signal = number_of(request.signal);
     let failure =
         |number: u64, error| format!("\nsignal \"{word}\" {number}: {}", errno_text(error));

@@ -87,39 +87,30 @@ impl Bounds {
 }
 
 /// Why bytes are not a valid subject, filter or name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SubjectError {
     /// There are no bytes.
+    #[error("is empty")]
     Empty,
     /// A space or an ASCII control character.
+    #[error("contains whitespace or a control character")]
     Character,
     /// Too many bytes.
+    #[error("is longer than {max} bytes")]
     TooLong {
         /// The limit.
         max: usize,
     },
     /// Too many tokens.
+    #[error("has more than {max} tokens")]
     TooManyTokens {
         /// The limit.
         max: usize,
     },
     /// A filter with an empty token, or with `>` before its last token.
+    #[error("has an empty token or a misplaced '>'")]
     Token,
 }
-
-impl fmt::Display for SubjectError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Empty => f.write_str("is empty"),
-            Self::Character => f.write_str("contains whitespace or a control character"),
-            Self::TooLong { max } => write!(f, "is longer than {max} bytes"),
-            Self::TooManyTokens { max } => write!(f, "has more than {max} tokens"),
-            Self::Token => f.write_str("has an empty token or a misplaced '>'"),
-        }
-    }
-}
-
-impl std::error::Error for SubjectError {}
 
 /// Defines an unsized validated type and its owned counterpart, like `str` and `String`.
 macro_rules! validated {

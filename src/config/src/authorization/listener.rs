@@ -5,7 +5,6 @@
 //! the settings are validated into a `ListenerAuth`. In both steps, `within` is the name of the
 //! listener's block, for error messages.
 
-use std::fmt;
 use std::time::Duration;
 
 use super::{check_password, timeout_seconds};
@@ -26,22 +25,14 @@ pub struct ListenerAuth {
 }
 
 /// The credentials that a listener requires.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub enum ListenerCredentials {
     /// The name and the password of the only user.
+    #[debug("User({_0:?}, ..)")]
     User(String, String),
     /// A token.
+    #[debug("Token")]
     Token(String),
-}
-
-/// Redacts secrets.
-impl fmt::Debug for ListenerCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::User(name, _) => f.debug_tuple("User").field(name).finish_non_exhaustive(),
-            Self::Token(_) => f.write_str("Token"),
-        }
-    }
 }
 
 /// The unvalidated form of [`ListenerAuth`].

@@ -21,7 +21,10 @@ use route_url::{CLUSTER_PORT_DEFAULT, RouteUrl};
 /// `cluster {}` and its flags.
 ///
 /// The default listens on the default port, with no routes.
-#[derive(Clone, PartialEq, SmartDefault)]
+#[derive(Clone, PartialEq, SmartDefault, derive_more::Debug)]
+#[debug(
+    "ClusterOptions {{ name: {name:?}, host: {host:?}, port: {port:?}, routes: {routes:?}, .. }}"
+)]
 pub struct ClusterOptions {
     /// `name`; `None` lets the servers of the cluster agree on a generated one.
     pub name: Option<String>,
@@ -83,18 +86,6 @@ pub struct ClusterOptions {
     pub is_max_pending_set: bool,
 }
 
-/// Redacts the password.
-impl std::fmt::Debug for ClusterOptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ClusterOptions")
-            .field("name", &self.name)
-            .field("host", &self.host)
-            .field("port", &self.port)
-            .field("routes", &self.routes)
-            .finish_non_exhaustive()
-    }
-}
-
 impl ClusterOptions {
     /// Whether routes authenticate by certificate instead of by password.
     #[must_use]
@@ -110,18 +101,13 @@ impl ClusterOptions {
 }
 
 /// The credentials that a route must present.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("RouteAuthorization {{ user: {user:?}, .. }}")] // Omits the secrets.
 pub struct RouteAuthorization {
     /// The user, never empty.
     pub user: String,
     /// The password, plaintext or bcrypt; may be empty.
     pub password: String,
-}
-
-impl std::fmt::Debug for RouteAuthorization {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RouteAuthorization").field("user", &self.user).finish_non_exhaustive()
-    }
 }
 
 /// Routes are pinged at least this often.

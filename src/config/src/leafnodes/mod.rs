@@ -8,7 +8,6 @@
 pub(super) mod proxy;
 pub(super) mod remotes;
 
-use std::fmt;
 use std::time::Duration;
 
 use ringmesh_base::duration::quote;
@@ -85,7 +84,8 @@ pub struct LeafWriteOptions {
 }
 
 /// A user that leaf nodes log in as.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
+#[debug("LeafnodeUser {{ name: {name:?}, .. }}")] // Omits the secrets.
 pub struct LeafnodeUser {
     /// The name, or the public key.
     pub name: String,
@@ -97,13 +97,6 @@ pub struct LeafnodeUser {
     pub account: String,
     /// `rate_limit` (Ringmesh only): what each of the user's connections may publish.
     pub rate_limit: ringmesh_auth::RateLimit,
-}
-
-/// Redacts the password.
-impl fmt::Debug for LeafnodeUser {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LeafnodeUser").field("name", &self.name).finish_non_exhaustive()
-    }
 }
 
 /// Unvalidated leaf node settings.

@@ -1,6 +1,5 @@
 //! `remotes` in the `leafnodes {}` block: the hubs that this server connects to as a leaf node.
 
-use std::fmt;
 use std::time::Duration;
 
 use ringmesh_auth::UserKey;
@@ -73,22 +72,13 @@ pub struct LeafRemote {
 }
 
 /// The nkey credentials of a remote.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub enum RemoteCredentials {
     /// `credentials`: the path of a file with a JWT and a seed, which is read for each connection.
     File(String),
     /// `nkey`: the seed itself.
+    #[debug("Seed")]
     Seed(String),
-}
-
-/// Redacts the seed.
-impl fmt::Debug for RemoteCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(path) => f.debug_tuple("File").field(path).finish(),
-            Self::Seed(_) => f.write_str("Seed"),
-        }
-    }
 }
 
 /// Settings inherited from the `leafnodes` block. Durations are in nanoseconds.

@@ -6,7 +6,6 @@
 //! Exponential variable expansion and recursive includes fail with an error.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::io::Read as _;
 use std::sync::Arc;
 
@@ -35,15 +34,11 @@ const SOURCES_MAX: usize = 32;
 const FILE_SIZE_MAX: u64 = 256 << 20;
 
 /// Access to files and environment variables.
+#[derive(derive_more::Debug)]
+#[debug("Inputs")]
 pub(crate) struct Inputs<'a> {
     pub(crate) read_file: &'a dyn Fn(&str) -> Result<Vec<u8>, String>,
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
-}
-
-impl fmt::Debug for Inputs<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Inputs")
-    }
 }
 
 /// Reads a file; the error is worded as Go's.

@@ -19,17 +19,12 @@ use sha2::{Digest as _, Sha256};
 use crate::redact::redact;
 
 /// A source position. A map entry has the position of its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{file}:{line}:{column}")]
 pub(crate) struct Position {
     pub(crate) file: Arc<str>,
     pub(crate) line: u32,
     pub(crate) column: u32,
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.file, self.line, self.column)
-    }
 }
 
 /// A value with its position.
@@ -91,29 +86,22 @@ impl Value {
 }
 
 /// The type of a [`Value`]. It displays as error messages name it, with its article.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum ValueKind {
+    #[display("a string")]
     String,
+    #[display("a number")]
     Number,
+    #[display("a decimal number")]
     Decimal,
+    #[display("a boolean")]
     Boolean,
+    #[display("a date")]
     Date,
+    #[display("a list")]
     List,
+    #[display("a block")]
     Block,
-}
-
-impl fmt::Display for ValueKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::String => "a string",
-            Self::Number => "a number",
-            Self::Decimal => "a decimal number",
-            Self::Boolean => "a boolean",
-            Self::Date => "a date",
-            Self::List => "a list",
-            Self::Block => "a block",
-        })
-    }
 }
 
 /// The value for an error message. A list or a block may hold passwords, so only its type shows.

@@ -1,6 +1,5 @@
 //! Gateway options.
 
-use std::fmt;
 use std::sync::Arc;
 
 use ringmesh_auth::Authenticator;
@@ -25,6 +24,8 @@ pub struct GatewayRules {
 }
 
 /// A remote cluster to which this server keeps an outbound gateway.
+#[derive(derive_more::Debug)]
+#[debug("RemoteCluster {{ name: {name:?}, .. }}")] // Omits the secrets.
 pub struct RemoteCluster {
     /// The remote name.
     pub name: String,
@@ -38,11 +39,4 @@ pub struct RemoteCluster {
     pub connect: RouteConnect,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<OutboundTls>,
-}
-
-impl fmt::Debug for RemoteCluster {
-    /// Shows only the name, because the CONNECT has credentials.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RemoteCluster").field("name", &self.name).finish_non_exhaustive()
-    }
 }

@@ -52,7 +52,8 @@ impl Labels {
 }
 
 /// The type of a metric.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, derive_more::Display)]
+#[display(rename_all = "lowercase")]
 pub(super) enum Kind {
     Counter,
     Gauge,
@@ -82,11 +83,6 @@ impl Text {
         };
         let mut out = self.names.insert(name.clone()).then_some(&mut self.out);
         if let Some(out) = &mut out {
-            let kind = match kind {
-                Kind::Counter => "counter",
-                Kind::Gauge => "gauge",
-                Kind::Histogram => "histogram",
-            };
             writeln!(out, "# HELP {0} {1}\n# TYPE {0} {kind}", name.0, escape(help))
                 .expect("writing to memory does not fail");
         }

@@ -13,8 +13,6 @@
 //! Invariant: the result does not depend on how the input is fragmented. An unknown verb fails at
 //! its first wrong byte, so a peer that speaks another protocol gets its error at once.
 
-use std::fmt;
-
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::subject::{Subject, SubjectError};
 
@@ -117,22 +115,28 @@ pub enum Step<'a> {
 }
 
 /// A protocol error by a client, which closes its connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// An unknown verb, or a payload without its CRLF.
+    #[error("unknown protocol operation")]
     UnknownOperation,
     /// The arguments are longer than `max_control_line`.
+    #[error("maximum control line exceeded")]
     ControlLineTooLong {
         /// The limit, in bytes.
         max: usize,
     },
     /// A wrong number of arguments, an invalid size or invalid JSON.
+    #[error("wrong number or form of arguments")]
     BadArguments,
     /// The subject or reply subject of a message is invalid.
+    #[error("publish subject or reply {0}")]
     InvalidSubject(SubjectError),
     /// HPUB from a client that did not announce headers.
+    #[error("message headers not supported")]
     HeadersNotSupported,
     /// The message is larger than `max_payload`.
+    #[error("maximum payload exceeded: {size} vs {max}")]
     PayloadTooLarge {
         /// The declared size, in bytes.
         size: u32,
@@ -165,23 +169,6 @@ impl ParseError {
         }
     }
 }
-
-impl fmt::Display for ParseError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownOperation => f.write_str("unknown protocol operation"),
-            Self::ControlLineTooLong { .. } => f.write_str("maximum control line exceeded"),
-            Self::BadArguments => f.write_str("wrong number or form of arguments"),
-            Self::InvalidSubject(error) => write!(f, "publish subject or reply {error}"),
-            Self::HeadersNotSupported => f.write_str("message headers not supported"),
-            Self::PayloadTooLarge { size, max } => {
-                write!(f, "maximum payload exceeded: {size} vs {max}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for ParseError {}
 
 /// Parses the control line at the start of `bytes`.
 ///

@@ -5,7 +5,6 @@
 //! sends PUBREL.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use ringmesh_base::json::is_default;
 use ringmesh_base::subject;
@@ -76,7 +75,8 @@ impl Record {
 
 /// Identifies a QoS 2 message by its place in the staging stream. Its text is the `Nats-Msg-Id`
 /// with which the message is released.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("q2-{seq}-{time}")]
 pub struct StagedId {
     /// The stream sequence.
     pub seq: u64,
@@ -91,12 +91,6 @@ impl StagedId {
     pub fn parse(id: &[u8]) -> Option<Self> {
         let (seq, time) = std::str::from_utf8(id.strip_prefix(b"q2-")?).ok()?.split_once('-')?;
         Some(Self { seq: seq.parse().ok()?, time: time.parse().ok()? })
-    }
-}
-
-impl fmt::Display for StagedId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "q2-{}-{}", self.seq, self.time)
     }
 }
 

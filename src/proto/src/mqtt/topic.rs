@@ -5,8 +5,6 @@
 //!
 //! For example, the topic `a/b.c//d` becomes the subject `a.b//c./.d`.
 
-use std::fmt;
-
 use ringmesh_base::subject::Bounds;
 
 /// The size limits of a topic. They are lower than a subject's, which leaves room for the prefixes
@@ -15,31 +13,24 @@ pub(crate) const BOUNDS: Bounds =
     Bounds { bytes: Bounds::INPUT.bytes / 2, tokens: Bounds::INPUT.tokens / 4 };
 
 /// Why a topic is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TopicError {
     /// The topic is empty.
+    #[error("topic cannot be empty")]
     Empty,
     /// The topic has a character that subjects cannot have, or a level that is a wildcard of
     /// subjects.
+    #[error("character not supported for MQTT topics")]
     Character,
     /// A topic name contains a wildcard.
+    #[error("wildcards not allowed in publish's topic")]
     Wildcard,
     /// `#` is not the last level, or a wildcard is not a level of its own.
+    #[error("invalid topic filter")]
     Filter,
     /// The topic is too long, or has too many levels.
+    #[error("topic is too long or has too many levels")]
     TooLong,
-}
-
-impl fmt::Display for TopicError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::TooLong => "topic is too long or has too many levels",
-            Self::Empty => "topic cannot be empty",
-            Self::Character => "character not supported for MQTT topics",
-            Self::Wildcard => "wildcards not allowed in publish's topic",
-            Self::Filter => "invalid topic filter",
-        })
-    }
 }
 
 /// Validates a topic name.

@@ -11,8 +11,6 @@
 //! Invariant: the result does not depend on how the input is fragmented. Parsed names contain no
 //! whitespace.
 
-use std::fmt;
-
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::limits::ROUTE_CONTROL_LINE_MAX;
 use ringmesh_base::subject::Subject;
@@ -138,13 +136,16 @@ pub enum Step<'a> {
 }
 
 /// A protocol error by a server, which closes its connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
     /// An unknown verb, or a payload without its CRLF.
+    #[error("unknown protocol operation")]
     UnknownOperation,
     /// The arguments are longer than [`ROUTE_CONTROL_LINE_MAX`].
+    #[error("maximum control line exceeded: more than {ROUTE_CONTROL_LINE_MAX} bytes")]
     ControlLineTooLong,
     /// A wrong number of arguments, or an invalid size.
+    #[error("wrong number or form of arguments")]
     BadArguments,
 }
 
@@ -166,20 +167,6 @@ impl RouteError {
         }
     }
 }
-
-impl fmt::Display for RouteError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::UnknownOperation => f.write_str("unknown protocol operation"),
-            Self::ControlLineTooLong => {
-                write!(f, "maximum control line exceeded: more than {ROUTE_CONTROL_LINE_MAX} bytes")
-            }
-            Self::BadArguments => f.write_str("wrong number or form of arguments"),
-        }
-    }
-}
-
-impl std::error::Error for RouteError {}
 
 /// Parses the control line at the start of `bytes`.
 ///

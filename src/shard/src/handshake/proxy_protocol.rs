@@ -6,7 +6,6 @@
 //! one header is buffered per connection.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 
 use ppp::{v1, v2};
@@ -43,33 +42,21 @@ enum Found {
 }
 
 /// Why a header is rejected. The messages are nats-server's.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum HeaderError {
+    #[error("invalid PROXY protocol header: {0}")]
     Malformed(String),
+    #[error("invalid source port")]
     SourcePort,
+    #[error("invalid dest port")]
     DestinationPort,
+    #[error("unknown PROXY protocol command: 0x{0:02x}")]
     Command(u8),
+    #[error("unsupported PROXY protocol feature: unsupported address family 0x{0:02x}")]
     AddressFamily(u8),
+    #[error("unsupported PROXY protocol feature: only STREAM protocol supported")]
     NotStream,
 }
-
-impl fmt::Display for HeaderError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const UNSUPPORTED: &str = "unsupported PROXY protocol feature";
-        match self {
-            Self::Malformed(why) => write!(f, "invalid PROXY protocol header: {why}"),
-            Self::SourcePort => f.write_str("invalid source port"),
-            Self::DestinationPort => f.write_str("invalid dest port"),
-            Self::Command(command) => write!(f, "unknown PROXY protocol command: 0x{command:02x}"),
-            Self::AddressFamily(family) => {
-                write!(f, "{UNSUPPORTED}: unsupported address family 0x{family:02x}")
-            }
-            Self::NotStream => write!(f, "{UNSUPPORTED}: only STREAM protocol supported"),
-        }
-    }
-}
-
-impl std::error::Error for HeaderError {}
 
 impl Proxied {
     /// Expects an optional header on a new connection.
