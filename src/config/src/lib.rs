@@ -114,7 +114,7 @@ pub use options::{
     WriteTimeout, join_host_port,
 };
 pub use pings::PingOptions;
-pub use reload::{Change, ChangedOption, Reloaded, reload};
+pub use reload::{Reloaded, reload};
 pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};
 pub use syslog::SyslogReceiver;

@@ -28,9 +28,7 @@ use ringmesh_base::files::{self, Ports, PortsFile};
 use ringmesh_base::ids::{AccountId, ShardId};
 use ringmesh_base::report::{MessageTrace, OcspCacheReport, ReportRequest, ServerDetails};
 use ringmesh_base::secrets::Secrets;
-use ringmesh_config::{
-    AccountOptions, ChangedOption, LeafRemote, Loaded, MonitoringOptions, Options, Reloaded,
-};
+use ringmesh_config::{AccountOptions, LeafRemote, Loaded, MonitoringOptions, Options, Reloaded};
 use ringmesh_mesh::Event;
 use ringmesh_monitor::{MeshView, Monitor, Reports, Source, Verification};
 use ringmesh_proto::info::ServerInfo;
@@ -831,12 +829,11 @@ impl Control {
         store_dir: Option<StoreDir>,
         logging: Option<&Logging>,
     ) {
-        *self.loaded.borrow_mut() = reloaded.loaded;
+        let before = self.loaded.replace(reloaded.loaded).options;
         if store_dir.is_some() {
             tokio::task::spawn_local(crate::storage_limit::watch(Rc::clone(self)));
         }
-        let changed = |option| reloaded.changes.iter().any(|change| change.option == option);
-        for line in reloaded.changes.iter().filter_map(|change| change.line.as_ref()) {
+        for line in &reloaded.lines {
             tracing::info!("{line}");
         }
         let loaded = self.loaded.borrow();
@@ -849,19 +846,20 @@ impl Control {
         if let Some(logging) = logging {
             logging.reconfigure(super::log_options(&loaded.options));
         }
-        if changed(ChangedOption::PidFile)
+        if before.pid_file != loaded.options.pid_file
             && let Some(path) = &loaded.options.pid_file
             && let Err(error) = files::write_pid_file(Path::new(path))
         {
             tracing::error!("Failed to write pidfile: {error}");
         }
-        if changed(ChangedOption::PortsFileDir) {
+        if before.ports_file_dir != loaded.options.ports_file_dir {
             self.files.write_ports(&loaded.options);
         }
         self.refresh_details(crate::read_clocks().wall);
-        let changes_info = changed(ChangedOption::ClientAdvertise) || store_dir.is_some();
+        let changes_info =
+            before.client_advertise != loaded.options.client_advertise || store_dir.is_some();
         self.broadcast_options(true, changes_info);
-        if loaded.options.operator.is_some() || changed(ChangedOption::CalloutInputs) {
+        if loaded.options.operator.is_some() || reloaded.has_new_callout_inputs {
             self.send_to_each(|| ShardCommand::RecheckCalloutClients);
         }
         if let Some(store_dir) = store_dir {

@@ -1,99 +1,29 @@
 //! Compares cluster options on reload.
 //!
-//! nats-server logs a single line if anything in the block has changed, and so do we. The server
-//! also needs to know which options have changed, so each is recorded as a *silent* change, which
-//! has no log line.
-
-use std::time::Duration;
+//! nats-server logs a single line if anything in the block has changed, and so do we.
 
 use ringmesh_base::duration::quote;
+use ringmesh_transport::Mode;
 
 use super::{ClusterOptions, PING_INTERVAL_MAX};
 use crate::accounts::{GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use crate::options::Options;
-use crate::reload::{ChangedOption, Changes};
+use crate::reload::Changes;
 
 impl Changes {
     /// Compares everything except route URLs, which come later in nats-server's order.
     pub(crate) fn cluster(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
         fixed_address(old.cluster.as_ref(), new.cluster.as_ref())?;
         let before = cluster(old);
         let after = cluster(new);
         check_added_accounts(&before, &after, new)?;
-        let named = before.name != after.name;
-        if named {
-            let line = after.name.as_ref().map(|name| format!("Cluster name updated to {name}"));
-            self.push(O::ClusterName, line);
+        if let Some(name) = after.name.as_ref().filter(|_| before.name != after.name) {
+            self.add(format!("Cluster name updated to {name}"));
         }
-        let own = self.cluster_own(&before, &after);
-        let inherited = self.cluster_inherited(old, new, &before, &after);
-        if named || own || inherited {
-            self.add(O::Cluster, "Reloaded: cluster");
+        if own_differ(&before, &after) || overrides_differ(old, new, &before, &after) {
+            self.add("Reloaded: cluster");
         }
         Ok(())
-    }
-
-    /// Records changes to cluster-only options. Returns whether there were any.
-    fn cluster_own(&mut self, old: &ClusterOptions, new: &ClusterOptions) -> bool {
-        use ChangedOption as O;
-        let before = self.count();
-        self.silent(O::ClusterAdvertise, old.advertise != new.advertise);
-        self.silent(O::ClusterNoAdvertise, old.no_advertise != new.no_advertise);
-        let authorization =
-            old.authorization != new.authorization || old.auth_timeout != new.auth_timeout;
-        self.silent(O::ClusterAuthorization, authorization);
-        let retries = (old.connect_retries, old.connect_backoff)
-            != (new.connect_retries, new.connect_backoff);
-        self.silent(O::ClusterConnectRetries, retries);
-        self.silent(O::ClusterPermissions, old.permissions != new.permissions);
-        self.silent(O::ClusterPoolSize, old.pool_size != new.pool_size);
-        self.silent(O::ClusterAccounts, old.accounts != new.accounts);
-        let compression = old.compression != new.compression
-            || (new.compression == ringmesh_transport::Mode::Auto
-                && old.rtt_thresholds != new.rtt_thresholds);
-        self.silent(O::ClusterCompression, compression);
-        self.silent(
-            O::ClusterMaxPending,
-            (old.max_pending, old.is_max_pending_set) != (new.max_pending, new.is_max_pending_set),
-        );
-        // TLS always counts as changed, because the certificate files may have been replaced.
-        self.silent(O::ClusterTls, new.tls.is_some() || old.tls.is_some());
-        self.count() > before
-    }
-
-    /// Records changes to the cluster options that default to a top-level option. Returns whether
-    /// the changes call for the log line.
-    ///
-    /// nats-server logs the line only if the `cluster` block itself has changed. A new top-level
-    /// `ping_interval` that the cluster merely inherits is therefore recorded, but returns false.
-    fn cluster_inherited(
-        &mut self,
-        old: &Options,
-        new: &Options,
-        before: &ClusterOptions,
-        after: &ClusterOptions,
-    ) -> bool {
-        use ChangedOption as O;
-        let ping = |options: &Options| options.ping_interval.min(PING_INTERVAL_MAX);
-        let interval = Inherited {
-            changed: before.ping_interval != after.ping_interval,
-            own: before.ping_interval != ping(old) || after.ping_interval != ping(new),
-        };
-        let max = Inherited {
-            changed: before.ping_max != after.ping_max,
-            own: before.ping_max != old.ping_max || after.ping_max != new.ping_max,
-        };
-        let is_own =
-            |cluster: &ClusterOptions, deadline: Duration| cluster.write_deadline != deadline;
-        let deadline = Inherited {
-            changed: before.write_deadline != after.write_deadline,
-            own: is_own(before, old.write_deadline) || is_own(after, new.write_deadline),
-        };
-        let timeout = before.write_timeout != after.write_timeout;
-        self.silent(O::ClusterPing, interval.changed || max.changed);
-        self.silent(O::ClusterWriteDeadline, deadline.changed || timeout);
-        timeout || [interval, max, deadline].iter().any(|value| value.changed && value.own)
     }
 
     /// Records a change of `routes`. The order of the URLs does not matter.
@@ -105,23 +35,45 @@ impl Changes {
         let after = routes(new);
         let same = before.len() == after.len() && after.iter().all(|url| before.contains(url));
         if !same {
-            self.add(ChangedOption::ClusterRoutes, "Reloaded: cluster routes");
-        }
-    }
-
-    /// Records a change without a log line.
-    pub(crate) fn silent(&mut self, option: ChangedOption, changed: bool) {
-        if changed {
-            self.push(option, None);
+            self.add("Reloaded: cluster routes");
         }
     }
 }
 
-/// The change of a cluster option whose default is a top-level option, such as `ping_interval`.
-struct Inherited {
-    changed: bool,
-    /// The cluster overrides the server's value, before or after the reload.
-    own: bool,
+/// Whether an option has changed that only the cluster has.
+fn own_differ(old: &ClusterOptions, new: &ClusterOptions) -> bool {
+    (&old.name, &old.advertise, old.no_advertise) != (&new.name, &new.advertise, new.no_advertise)
+        || (&old.authorization, old.auth_timeout) != (&new.authorization, new.auth_timeout)
+        || (old.connect_retries, old.connect_backoff) != (new.connect_retries, new.connect_backoff)
+        || (old.pool_size, &old.accounts) != (new.pool_size, &new.accounts)
+        || (old.max_pending, old.is_max_pending_set) != (new.max_pending, new.is_max_pending_set)
+        || old.permissions != new.permissions
+        || old.write_timeout != new.write_timeout
+        || old.compression != new.compression
+        || (new.compression == Mode::Auto && old.rtt_thresholds != new.rtt_thresholds)
+        // TLS always counts as changed, because the certificate files may have been replaced.
+        || old.tls.is_some()
+        || new.tls.is_some()
+}
+
+/// Whether an option has changed in which the cluster overrides a top-level option.
+///
+/// nats-server logs its line only if the `cluster` block itself has changed, and not for a new
+/// top-level `ping_interval` that the cluster merely inherits.
+fn overrides_differ(
+    old: &Options,
+    new: &Options,
+    before: &ClusterOptions,
+    after: &ClusterOptions,
+) -> bool {
+    fn differs<T: PartialEq>(own: [T; 2], inherited: [T; 2]) -> bool {
+        own[0] != own[1] && own != inherited
+    }
+    let pings = [old, new].map(|options| options.ping_interval.min(PING_INTERVAL_MAX));
+    let deadlines = [old.write_deadline, new.write_deadline];
+    differs([before.ping_interval, after.ping_interval], pings)
+        || differs([before.ping_max, after.ping_max], [old.ping_max, new.ping_max])
+        || differs([before.write_deadline, after.write_deadline], deadlines)
 }
 
 /// The cluster options. Without a `cluster` block, these are defaults that neither listen nor dial,

@@ -25,147 +25,12 @@ use super::{JetStreamConfig, Loaded, StaplingOptions, finish_file, read_file};
 pub struct Reloaded {
     /// The new configuration.
     pub loaded: Loaded,
-    /// The changes, in the order in which to log and apply them.
-    pub changes: Vec<Change>,
-}
-
-/// One option that changed; its new value is in the new options.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
-    /// The option that changed.
-    pub option: ChangedOption,
-    /// The line to log, if this change has one.
-    pub line: Option<String>,
-}
-
-/// The options that can change while the server runs.
-///
-/// [`Users`](Self::Users) and [`Accounts`](Self::Accounts) are reported on every reload, as in
-/// nats-server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ChangedOption {
-    /// `client_advertise`
-    ClientAdvertise,
-    /// `trace`
-    Trace,
-    /// `debug`
-    Debug,
-    /// `trace_verbose`
-    TraceVerbose,
-    /// `trace_headers`
-    TraceHeaders,
-    /// `logtime`
-    Logtime,
-    /// `logtime_utc`
-    LogtimeUtc,
-    /// `log_format`
-    LogFormat,
-    /// `max_connections`
-    MaxConnections,
-    /// `authorization.users`
-    Users,
-    /// `accounts`
-    Accounts,
-    /// `authorization.user`
-    Username,
-    /// `authorization.password`
-    Password,
-    /// `authorization.token`
-    Token,
-    /// `ping_interval`
-    PingInterval,
-    /// `ping_max`
-    PingMax,
-    /// A setting that selects the clients of `auth_callout`, or that its service is told.
-    CalloutInputs,
-    /// `authorization.timeout`
-    AuthTimeout,
-    /// `tls`. Always reported when TLS is enabled, because files may have been replaced.
-    Tls,
-    /// `tls.timeout`
-    TlsTimeout,
-    /// `tls.pinned_certs`
-    TlsPinnedCerts,
-    /// `tls.handshake_first`
-    TlsHandshakeFirst,
-    /// `ocsp`
-    Stapling,
-    /// `ocsp_cache`
-    OcspCache,
-    /// `max_control_line`
-    MaxControlLine,
-    /// `max_connect_line`
-    MaxConnectLine,
-    /// `max_payload`
-    MaxPayload,
-    /// `max_pending`: its default was written down, or removed
-    MaxPending,
-    /// `no_fast_producer_stall`
-    NoFastProducerStall,
-    /// `stall_for_slow_consumers`
-    StallForSlowConsumers,
-    /// `queue_balance`
-    QueueBalance,
-    /// `cluster.name`
-    ClusterName,
-    /// `cluster.advertise`
-    ClusterAdvertise,
-    /// `cluster.no_advertise`
-    ClusterNoAdvertise,
-    /// `cluster.authorization`: user, password or timeout. Accepted routes are checked again.
-    ClusterAuthorization,
-    /// `cluster.connect_retries` or `cluster.connect_backoff`
-    ClusterConnectRetries,
-    /// `cluster.permissions`
-    ClusterPermissions,
-    /// `cluster.pool_size`
-    ClusterPoolSize,
-    /// `cluster.accounts`
-    ClusterAccounts,
-    /// `cluster.compression`: the mode, or the RTT thresholds of `s2_auto`
-    ClusterCompression,
-    /// `cluster.max_pending`
-    ClusterMaxPending,
-    /// `cluster.tls`. Always reported when TLS is enabled, because files may have been replaced.
-    ClusterTls,
-    /// The effective `ping_interval` or `ping_max` of routes
-    ClusterPing,
-    /// The effective `write_deadline` or `write_timeout` of routes
-    ClusterWriteDeadline,
-    /// Any `cluster` option except `routes`; follows the individual changes.
-    Cluster,
-    /// `cluster.routes`
-    ClusterRoutes,
-    /// `jetstream`, which a standalone server can enable
-    JetStream,
-    /// The storage, queue and consumer limits in `jetstream`
-    JetStreamLimits,
-    /// The settings of new streams and consumers in `mqtt`
-    Mqtt,
-    /// `leafnodes.remotes`
-    LeafRemotes,
-    /// `http_users` or `metrics_prefix`
-    Monitoring,
-    /// `pid_file`
-    PidFile,
-    /// `ports_file_dir`
-    PortsFileDir,
-    /// `log_file`
-    LogFile,
-    /// `syslog` or `remote_syslog`
-    Syslog,
-    /// `write_deadline`
-    WriteDeadline,
-    /// `max_traced_msg_len`
-    MaxTracedMsgLen,
-    /// `connect_error_reports`
-    ConnectErrorReports,
-    /// `reconnect_error_reports`
-    ReconnectErrorReports,
-    /// `server_tags`
-    ServerTags,
-    /// `server_metadata`
-    ServerMetadata,
+    /// The lines to log, in nats-server's order. Like nats-server, every reload reports the users
+    /// and the accounts, and TLS if it is enabled, because its files may have been replaced.
+    pub lines: Vec<String>,
+    /// Whether a setting has changed that selects the clients of `auth_callout`, or that its
+    /// service is told.
+    pub has_new_callout_inputs: bool,
 }
 
 /// Rereads the configuration file and compares it with the running configuration. The error is
@@ -209,8 +74,9 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     {
         now.port = before.port;
     }
-    let changes = compare(&current.options, &loaded.options)?;
-    Ok(Reloaded { loaded, changes })
+    let lines = compare(&current.options, &loaded.options)?;
+    let has_new_callout_inputs = has_new_callout_inputs(&current.options, &loaded.options);
+    Ok(Reloaded { loaded, lines, has_new_callout_inputs })
 }
 
 /// Keeps the route listener open or closed, as it is now, because only a restart can change that.
@@ -305,49 +171,48 @@ fn keep_user_list(old: &Options, new: &mut Settings) -> bool {
     is_kept
 }
 
-pub(super) fn compare(old: &Options, new: &Options) -> Result<Vec<Change>, String> {
+pub(super) fn compare(old: &Options, new: &Options) -> Result<Vec<String>, String> {
     let mut changes = Changes(Vec::new());
     changes.compare(old, new)?;
     Ok(changes.0)
 }
 
-pub(super) struct Changes(Vec<Change>);
+/// The log lines of a reload.
+pub(super) struct Changes(Vec<String>);
 
 impl Changes {
     /// Only the first error is reported, so options are compared in nats-server's order.
     fn compare(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
-
         require_unchanged("ServerName", text(&old.server_name), text(&new.server_name))?;
         require_unchanged("Host", &old.host, &new.host)?;
         require_unchanged("Port", old.port, new.port)?;
         if old.client_advertise != new.client_advertise {
             let value = new.client_advertise.as_ref().map_or("", |advertise| &advertise.text);
-            self.add(O::ClientAdvertise, format!("Reload: client_advertise = {value}"));
+            self.add(format!("Reload: client_advertise = {value}"));
         }
-        self.record(O::Trace, "trace", old.trace, new.trace);
-        self.record(O::Debug, "debug", old.debug, new.debug);
-        self.record(O::TraceVerbose, "trace_verbose", old.trace_verbose, new.trace_verbose);
-        self.record(O::TraceHeaders, "trace_headers", old.trace_headers, new.trace_headers);
+        self.record("trace", old.trace, new.trace);
+        self.record("debug", old.debug, new.debug);
+        self.record("trace_verbose", old.trace_verbose, new.trace_verbose);
+        self.record("trace_headers", old.trace_headers, new.trace_headers);
         require_unchanged("NoSublistCache", old.disable_sublist_cache, new.disable_sublist_cache)?;
         require_unchanged("NoHeaderSupport", old.no_header_support, new.no_header_support)?;
         require_unchanged("ProxyProtocol", old.proxy_protocol, new.proxy_protocol)?;
-        self.record(O::Logtime, "logtime", old.logtime, new.logtime);
-        self.record(O::LogtimeUtc, "logtime_utc", old.logtime_utc, new.logtime_utc);
-        self.record(O::LogFormat, "log_format", old.log_format, new.log_format);
+        self.record("logtime", old.logtime, new.logtime);
+        self.record("logtime_utc", old.logtime_utc, new.logtime_utc);
+        self.record("log_format", old.log_format, new.log_format);
 
         // The log line shows nats-server's value for "no connections", which is -1.
         let connections = |options: &Options| match options.max_connections {
             0 => -1,
             max => i64::from(max),
         };
-        self.record(O::MaxConnections, "max_connections", connections(old), connections(new));
+        self.record("max_connections", connections(old), connections(new));
         let number = |max: Option<u32>| max.unwrap_or(0);
         require_unchanged("MaxSubs", number(old.max_subscriptions), number(new.max_subscriptions))?;
         let tokens = |max: Option<u8>| max.unwrap_or(0);
         require_unchanged("MaxSubTokens", tokens(old.max_sub_tokens), tokens(new.max_sub_tokens))?;
-        self.add(O::Users, "Reloaded: authorization users");
-        self.add(O::Accounts, "Reloaded: accounts");
+        self.add("Reloaded: authorization users");
+        self.add("Reloaded: accounts");
         no_auth_user(old, new)?;
         require_same_trust(old, new.operator.is_some())?;
         let resolver = |options: &Options| {
@@ -379,27 +244,22 @@ impl Changes {
         if was.callout != is.callout {
             return Err(needs_restart("AuthCallout", "authorization.auth_callout"));
         }
-        if is.callout.is_some() && callout_inputs(old) != callout_inputs(new) {
+        if has_new_callout_inputs(old, new) {
             let line =
                 "Reloaded: users, tls verify or server_tags, so callout clients log in again";
-            self.add(O::CalloutInputs, line);
+            self.add(line);
         }
         if was.user != is.user {
-            self.add(O::Username, "Reloaded: authorization username");
+            self.add("Reloaded: authorization username");
         }
         if was.password != is.password {
-            self.add(O::Password, "Reloaded: authorization password");
+            self.add("Reloaded: authorization password");
         }
         if was.token != is.token {
-            self.add(O::Token, "Reloaded: authorization token");
+            self.add("Reloaded: authorization token");
         }
-        self.record(
-            O::PingInterval,
-            "ping_interval",
-            show(old.ping_interval),
-            show(new.ping_interval),
-        );
-        self.record(O::PingMax, "ping_max", old.ping_max, new.ping_max);
+        self.record("ping_interval", show(old.ping_interval), show(new.ping_interval));
+        self.record("ping_max", old.ping_max, new.ping_max);
 
         require_unchanged("HTTPHost", &old.http_host, &new.http_host)?;
         // The error shows nats-server's values: 0 for no listener, and -1 for any free port.
@@ -412,10 +272,10 @@ impl Changes {
         require_unchanged("HTTPSPort", port(old.https_port), port(new.https_port))?;
         require_unchanged("HTTPBasePath", &old.http_base_path, &new.http_base_path)?;
         if old.monitoring != new.monitoring {
-            self.add(O::Monitoring, "Reloaded: http_users and metrics_prefix");
+            self.add("Reloaded: http_users and metrics_prefix");
         }
         let seconds = |options: &Options| options.authorization.timeout.as_secs_f64();
-        self.record(O::AuthTimeout, "authorization timeout", seconds(old), seconds(new));
+        self.record("authorization timeout", seconds(old), seconds(new));
         self.tls(old, new)?;
         if old.stapling
             != (StaplingOptions {
@@ -423,64 +283,47 @@ impl Changes {
                 ..new.stapling.clone()
             })
         {
-            self.add(O::Stapling, "Reloaded: OCSP");
+            self.add("Reloaded: OCSP");
         }
-        self.record(
-            O::MaxControlLine,
-            "max_control_line",
-            old.max_control_line,
-            new.max_control_line,
-        );
+        self.record("max_control_line", old.max_control_line, new.max_control_line);
         if old.max_connect_line != new.max_connect_line {
             let max = new.effective_max_connect_line();
-            self.add(O::MaxConnectLine, format!("Reloaded: max_connect_line = {max}"));
+            self.add(format!("Reloaded: max_connect_line = {max}"));
         }
-        self.record(O::MaxPayload, "max_payload", old.max_payload, new.max_payload);
+        self.record("max_payload", old.max_payload, new.max_payload);
         require_unchanged("MaxPending", old.max_pending, new.max_pending)?;
-        self.silent(O::MaxPending, old.is_max_pending_set != new.is_max_pending_set);
+
         if old.no_fast_producer_stall != new.no_fast_producer_stall {
             let not = if new.no_fast_producer_stall { "not " } else { "" };
             let line = format!("Reloaded: fast producers will {not}be stalled");
-            self.add(O::NoFastProducerStall, line);
+            self.add(line);
         }
         self.record(
-            O::StallForSlowConsumers,
             "stall_for_slow_consumers",
             old.stall_for_slow_consumers,
             new.stall_for_slow_consumers,
         );
-        self.record(O::QueueBalance, "queue_balance", old.queue_balance, new.queue_balance);
+        self.record("queue_balance", old.queue_balance, new.queue_balance);
 
         self.cluster(old, new)?;
 
-        if old.pid_file != new.pid_file {
-            let line = new.pid_file.as_ref().map(|path| format!("Reloaded: pid_file = {path}"));
-            self.push(O::PidFile, line);
+        if let Some(path) = new.pid_file.as_ref().filter(|_| old.pid_file != new.pid_file) {
+            self.add(format!("Reloaded: pid_file = {path}"));
         }
-        self.record(
-            O::PortsFileDir,
-            "ports_file_dir",
-            text(&old.ports_file_dir),
-            text(&new.ports_file_dir),
-        );
-        self.record(O::LogFile, "log_file", text(&old.log_file), text(&new.log_file));
-        self.record(O::Syslog, "syslog", old.syslog, new.syslog);
+        self.record("ports_file_dir", text(&old.ports_file_dir), text(&new.ports_file_dir));
+        self.record("log_file", text(&old.log_file), text(&new.log_file));
+        self.record("syslog", old.syslog, new.syslog);
         let receiver = |options: &Options| {
             options.remote_syslog.as_ref().map(ToString::to_string).unwrap_or_default()
         };
-        self.record(O::Syslog, "remote_syslog", receiver(old), receiver(new));
+        self.record("remote_syslog", receiver(old), receiver(new));
         let number = |max: Option<u64>| max.unwrap_or(0);
         require_unchanged("LogSizeLimit", number(old.log_size_limit), number(new.log_size_limit))?;
         require_unchanged("LogMaxFiles", number(old.log_max_num), number(new.log_max_num))?;
 
         self.cluster_routes(old, new);
 
-        self.record(
-            O::WriteDeadline,
-            "write_deadline",
-            show(old.write_deadline),
-            show(new.write_deadline),
-        );
+        self.record("write_deadline", show(old.write_deadline), show(new.write_deadline));
         require_unchanged("WriteTimeout", old.write_timeout, new.write_timeout)?;
         require_unchanged("MaxClosedClients", old.max_closed_clients, new.max_closed_clients)?;
         require_unchanged(
@@ -494,37 +337,29 @@ impl Changes {
             show(new.lame_duck_grace_period),
         )?;
         let length = |options: &Options| options.max_traced_msg_len.unwrap_or(0);
-        self.record(O::MaxTracedMsgLen, "max_traced_msg_len", length(old), length(new));
+        self.record("max_traced_msg_len", length(old), length(new));
+        self.record("connect_error_reports", old.connect_error_reports, new.connect_error_reports);
         self.record(
-            O::ConnectErrorReports,
-            "connect_error_reports",
-            old.connect_error_reports,
-            new.connect_error_reports,
-        );
-        self.record(
-            O::ReconnectErrorReports,
             "reconnect_error_reports",
             old.reconnect_error_reports,
             new.reconnect_error_reports,
         );
         if old.server_tags != new.server_tags {
-            self.add(O::ServerTags, "Reloaded: tags");
+            self.add("Reloaded: tags");
         }
         if old.server_metadata != new.server_metadata {
-            self.add(O::ServerMetadata, "Reloaded: metadata");
+            self.add("Reloaded: metadata");
         }
         match (&old.jetstream, &new.jetstream) {
             (Some(was), Some(is)) => self.jetstream(was, is)?,
             // A reload can enable JetStream only on a standalone server. A cluster forms its
             // JetStream from the servers that have it at startup.
-            (None, Some(_)) if !new.has_replicated_jetstream() => {
-                self.add(O::JetStream, "Reloaded: JetStream")
-            }
+            (None, Some(_)) if !new.has_replicated_jetstream() => self.add("Reloaded: JetStream"),
             (was, is) => require_unchanged("JetStream", was.is_some(), is.is_some())?,
         }
         blocks::require_unchanged(old, new)?;
         if old.mqtt != new.mqtt {
-            self.add(O::Mqtt, "Reloaded: mqtt");
+            self.add("Reloaded: mqtt");
         }
         if old.ack_format != new.ack_format {
             return Err(needs_restart("FeatureFlags", "feature_flags"));
@@ -535,7 +370,7 @@ impl Changes {
         if old.leaf_remotes != new.leaf_remotes
             || old.disabled_leaf_remotes != new.disabled_leaf_remotes
         {
-            self.add(O::LeafRemotes, "Reloaded: leafnode remotes");
+            self.add("Reloaded: leafnode remotes");
         }
         require_unchanged("ShardCpus", &old.shard_cpus, &new.shard_cpus)?;
         require_unchanged("LockMemory", old.lock_memory, new.lock_memory)?;
@@ -556,30 +391,29 @@ impl Changes {
     }
 
     fn tls(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
         let none = TlsOptions::default();
         let was = old.tls.as_ref().unwrap_or(&none);
         let is = new.tls.as_ref().unwrap_or(&none);
         if old.tls.is_some() || new.tls.is_some() {
             let state = if new.tls.is_some() { "enabled" } else { "disabled" };
-            self.add(O::Tls, format!("Reloaded: tls = {state}"));
+            self.add(format!("Reloaded: tls = {state}"));
         }
         let seconds = |tls: &TlsOptions| tls.timeout.as_secs_f64();
-        self.record(O::TlsTimeout, "tls timeout", seconds(was), seconds(is));
+        self.record("tls timeout", seconds(was), seconds(is));
         require_unchanged("TLSMap", was.verify_and_map, is.verify_and_map)?;
         if was.pinned_certs != is.pinned_certs {
             let line = format!("Reloaded: {} pinned_certs", is.pinned_certs.len());
-            self.add(O::TlsPinnedCerts, line);
+            self.add(line);
         }
         if old.ocsp_cache != new.ocsp_cache {
-            self.add(O::OcspCache, "Reloaded OCSP peer cache");
+            self.add("Reloaded OCSP peer cache");
         }
         require_unchanged("TLSRateLimit", was.connection_rate_limit, is.connection_rate_limit)?;
         require_unchanged("AllowNonTLS", old.allow_non_tls, new.allow_non_tls)?;
         let first = |tls: &TlsOptions| tls.handshake_first != HandshakeFirst::No;
         if was.handshake_first != is.handshake_first {
             let line = format!("Reloaded: Client TLS handshake first: {}", first(is));
-            self.add(O::TlsHandshakeFirst, line);
+            self.add(line);
         }
         Ok(())
     }
@@ -641,34 +475,20 @@ impl Changes {
             return fixed("decreasing jetstream max memory and store");
         }
         if old != new {
-            self.add(ChangedOption::JetStreamLimits, "Reloaded: jetstream limits");
+            self.add("Reloaded: jetstream limits");
         }
         Ok(())
     }
 
     /// Adds a change and its log line, if the values differ.
-    fn record<T: PartialEq + fmt::Display>(
-        &mut self,
-        option: ChangedOption,
-        name: &str,
-        old: T,
-        new: T,
-    ) {
+    fn record<T: PartialEq + fmt::Display>(&mut self, name: &str, old: T, new: T) {
         if old != new {
-            self.add(option, format!("Reloaded: {name} = {new}"));
+            self.add(format!("Reloaded: {name} = {new}"));
         }
     }
 
-    pub(super) fn add(&mut self, option: ChangedOption, line: impl Into<String>) {
-        self.push(option, Some(line.into()));
-    }
-
-    pub(super) fn push(&mut self, option: ChangedOption, line: Option<String>) {
-        self.0.push(Change { option, line });
-    }
-
-    pub(super) fn count(&self) -> usize {
-        self.0.len()
+    pub(super) fn add(&mut self, line: impl Into<String>) {
+        self.0.push(line.into());
     }
 }
 
@@ -684,7 +504,7 @@ fn require_unchanged<T: PartialEq + fmt::Display>(
     Err(format!("config reload not supported for {field}: old={old}, new={new}"))
 }
 
-/// The settings of [`ChangedOption::CalloutInputs`], as in nats-server. The permissions of
+/// The settings of [`Reloaded::has_new_callout_inputs`], as in nats-server. The permissions of
 /// configured users are not among them, because the service issues the permissions of its clients.
 fn callout_inputs(options: &Options) -> impl PartialEq {
     let users = options.users().map(|(account, user)| {
@@ -695,6 +515,10 @@ fn callout_inputs(options: &Options) -> impl PartialEq {
     let secrets = [&single.user, &single.password, &single.token];
     let needs_certificate = options.tls.as_ref().is_some_and(|tls| tls.verify.is_required());
     (users, secrets, needs_certificate, &options.no_auth_user, &options.server_tags)
+}
+
+fn has_new_callout_inputs(old: &Options, new: &Options) -> bool {
+    new.authorization.callout.is_some() && callout_inputs(old) != callout_inputs(new)
 }
 
 /// Rejects a reload that enters or leaves operator mode. `has_operator` says whether the new

@@ -110,35 +110,33 @@ fn reload_reports_each_changed_option() {
     let changed = |line: &str| {
         let old = options("cluster { port: 1 }").unwrap();
         let new = options(&format!("cluster {{ port: 1\n{line}\n}}")).unwrap();
-        let changes = reload::compare(&old, &new).unwrap();
-        let always = [ChangedOption::Users, ChangedOption::Accounts];
-        let named = changes.into_iter().map(|change| change.option);
-        named.filter(|option| !always.contains(option)).collect::<Vec<_>>()
+        let lines = reload::compare(&old, &new).unwrap().into_iter();
+        let always = ["Reloaded: authorization users", "Reloaded: accounts"];
+        lines.filter(|line| !always.contains(&line.as_str())).collect::<Vec<_>>()
     };
-    use ChangedOption as O;
-    for (line, option) in [
-        ("name: n", O::ClusterName),
-        ("advertise: a", O::ClusterAdvertise),
-        ("no_advertise: true", O::ClusterNoAdvertise),
-        ("username: u", O::ClusterAuthorization),
-        ("authorization { timeout: 9 }", O::ClusterAuthorization),
-        ("connect_retries: 1", O::ClusterConnectRetries),
-        ("connect_backoff: on", O::ClusterConnectRetries),
-        ("permissions { import: a }", O::ClusterPermissions),
-        ("pool_size: 1", O::ClusterPoolSize),
-        ("accounts: [\"$G\"]", O::ClusterAccounts),
-        ("compression: best", O::ClusterCompression),
-        ("max_pending: 1", O::ClusterMaxPending),
-        ("ping_interval: 1s", O::ClusterPing),
-        ("ping_max: 1", O::ClusterPing),
-        ("write_deadline: 1s", O::ClusterWriteDeadline),
-        ("write_timeout: close", O::ClusterWriteDeadline),
+    for line in [
+        "advertise: a",
+        "no_advertise: true",
+        "username: u",
+        "authorization { timeout: 9 }",
+        "connect_retries: 1",
+        "connect_backoff: on",
+        "permissions { import: a }",
+        "pool_size: 1",
+        "accounts: [\"$G\"]",
+        "compression: best",
+        "max_pending: 1",
+        "ping_interval: 1s",
+        "ping_max: 1",
+        "write_deadline: 1s",
+        "write_timeout: close",
+        "tls {}",
     ] {
-        assert_eq!(changed(line), [option, O::Cluster], "{line:?}");
+        assert_eq!(changed(line), ["Reloaded: cluster"], "{line:?}");
     }
-    // Where TLS is on, the time to authenticate is longer too.
-    assert_eq!(changed("tls {}"), [O::ClusterAuthorization, O::ClusterTls, O::Cluster]);
-    assert_eq!(changed("routes: [\"nats://a:1\"]"), [O::ClusterRoutes]);
+    assert_eq!(changed("name: n"), ["Cluster name updated to n", "Reloaded: cluster"]);
+    assert_eq!(changed("routes: [\"nats://a:1\"]"), ["Reloaded: cluster routes"]);
+    assert!(changed("").is_empty());
 }
 
 #[test]

@@ -647,7 +647,7 @@ fn reloaded(args: &[&str], old: &str, new: &str) -> Result<Vec<String>, String> 
     };
     std::fs::write(&path, new).unwrap();
     let reloaded = reload(&loaded).map_err(|error| error.replace(&path, "x.conf"))?;
-    let lines = reloaded.changes.into_iter().filter_map(|change| change.line);
+    let lines = reloaded.lines.into_iter();
     // Every reload logs these two.
     let always = ["Reloaded: authorization users", "Reloaded: accounts"];
     Ok(lines.filter(|line| !always.contains(&line.as_str())).collect())

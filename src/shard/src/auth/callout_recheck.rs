@@ -1,7 +1,7 @@
 //! What a reload does to the clients that an auth service has admitted.
 //!
 //! Outside operator mode, a reload gets here only if it has changed what the service's decisions
-//! rest on (`ChangedOption::CalloutInputs`). It closes the clients, which then log in anew.
+//! rest on (`Reloaded::has_new_callout_inputs`). It closes the clients, which then log in anew.
 //!
 //! In operator mode every reload gets here. As in nats-server, it closes some clients, and asks the
 //! service again about the others; `Authenticator::repeats_callout` tells them apart. A client is
