@@ -43,11 +43,10 @@ impl CompressionSettings {
                     }
                 }
             }
-            other => {
-                return Err(node.error(format!(
-                    "field \"compression\" should be a boolean or a structure, got {}",
-                    other.kind()
-                )));
+            _ => {
+                return Err(
+                    node.wrong_kind("field \"compression\" should be a boolean or a structure")
+                );
             }
         }
         Ok(())

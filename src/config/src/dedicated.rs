@@ -59,10 +59,7 @@ impl ConfigReader {
             Value::Integer(cpu) => Ok(cpu.to_string()),
             _ => decode::<String>(node),
         };
-        let entries = match &node.value {
-            Value::Array(entries) => &entries[..],
-            _ => std::slice::from_ref(node),
-        };
+        let entries = node.items();
         let texts = self.take(entries.iter().map(text).collect::<Result<Vec<_>, ConfigError>>())?;
         self.take(CpuList::parse(&texts.join(",")).map_err(|text| node.error(text)))
     }

@@ -136,8 +136,7 @@ fn find(map: &Map, path: Path) -> Vec<(&str, &Node)> {
             found.push((key.as_str(), node));
             continue;
         }
-        let items =
-            if let Value::Array(items) = &node.value { items } else { std::slice::from_ref(node) };
+        let items = node.items();
         for item in items {
             if let Value::Map(map) = &item.value {
                 found.extend(find(map, rest));

@@ -15,7 +15,7 @@ use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
 use super::pings::PingOptions;
 use super::redact::redact;
-use super::syntax::tree::{Node, Position, Value, ValueKind};
+use super::syntax::tree::{ConfigError, Node, Position, Value, ValueKind};
 use super::tls::{Side, TlsOptions, check_mapped_user, default_auth_timeout};
 use super::unsupported;
 
@@ -107,9 +107,7 @@ impl ConfigReader {
     /// Reads the block into the settings.
     pub(super) fn gateway(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.kind();
-            let text = format!("Expected gateway to be a map, got {found}");
-            return self.errors.push(node.error(text));
+            return self.errors.push(node.wrong_kind("Expected gateway to be a map"));
         }
         let position = Some(node.position.clone());
         let mut settings = GatewaySettings { position, ..GatewaySettings::default() };
@@ -129,14 +127,10 @@ impl ConfigReader {
             "advertise" => settings.advertise = self.take(decode(node)),
             "authorization" => self.gateway_login(settings, node),
             "tls" => settings.tls = self.tls(node, Side::Routes),
-            "connect_retries" => {
-                settings.connect_retries = self.take(decode(node)).unwrap_or_default();
-            }
-            "connect_backoff" => {
-                settings.connect_backoff = self.take(decode(node)).unwrap_or_default();
-            }
+            "connect_retries" => settings.connect_retries = self.read(node),
+            "connect_backoff" => settings.connect_backoff = self.read(node),
             "reject_unknown" | "reject_unknown_cluster" => {
-                settings.rejects_unknown = self.take(decode(node)).unwrap_or_default();
+                settings.rejects_unknown = self.read(node)
             }
             "ping_interval" => {
                 settings.pings.interval = self.ping_interval(node);
@@ -154,7 +148,7 @@ impl ConfigReader {
     }
 
     fn gateway_name(&mut self, node: &Node) -> String {
-        let name: String = self.take(decode(node)).unwrap_or_default();
+        let name: String = self.read(node);
         // The name is an argument in protocol lines.
         if name.contains(|c: char| c.is_whitespace() || c.is_control()) {
             self.errors.push(node.error("gateway name cannot contain spaces"));
@@ -189,9 +183,7 @@ impl ConfigReader {
 
     fn gateway_remotes(&mut self, node: &Node) -> Vec<GatewayRemote> {
         let Value::Array(entries) = &node.value else {
-            let found = node.value.kind();
-            let text = format!("Expected gateways field to be an array, got {found}");
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_kind("Expected gateways field to be an array"));
             return Vec::new();
         };
         entries.iter().filter_map(|entry| self.gateway_remote(entry)).collect()
@@ -199,8 +191,7 @@ impl ConfigReader {
 
     fn gateway_remote(&mut self, node: &Node) -> Option<GatewayRemote> {
         if !matches!(node.value, Value::Map(_)) {
-            let text = format!("Expected gateway entry to be a map/struct, got {}", node.value);
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_value("Expected gateway entry to be a map/struct"));
             return None;
         }
         let errors_before = self.errors.len();
@@ -228,10 +219,7 @@ impl ConfigReader {
     }
 
     fn gateway_urls(&mut self, node: &Node) -> Vec<RouteUrl> {
-        let entries = match &node.value {
-            Value::Array(entries) => &entries[..],
-            _ => std::slice::from_ref(node),
-        };
+        let entries = node.items();
         entries.iter().filter_map(|entry| self.gateway_url(entry)).collect()
     }
 
@@ -256,10 +244,7 @@ impl GatewaySettings {
     /// start with the block's position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<GatewayOptions>, String> {
         let at = self.position.clone();
-        self.validate(options).map_err(|error| match at {
-            Some(at) => format!("{at}: {error}"),
-            None => error,
-        })
+        self.validate(options).map_err(|error| ConfigError::describe(at, error))
     }
 
     fn validate(self, options: &Options) -> Result<Option<GatewayOptions>, String> {

@@ -259,11 +259,8 @@ impl ConfigReader {
                 }
                 return;
             }
-            other @ (Value::Integer(_) | Value::Float(_) | Value::Date(_) | Value::Array(_)) => {
-                Err(node.error(format!(
-                    "expected map, bool or string to define JetStream, got {}",
-                    other.kind()
-                )))
+            Value::Integer(_) | Value::Float(_) | Value::Date(_) | Value::Array(_) => {
+                Err(node.wrong_kind("expected map, bool or string to define JetStream"))
             }
         };
         if let Some(enabled) = self.take(enabled) {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use ringmesh_base::duration::{self, quote};
 use ringmesh_base::jetstream::AckFormat;
 use serde::Deserialize;
-use serde::de::{self, Deserializer, Visitor};
+use serde::de::{self, Deserializer};
 
 use super::accounts::GLOBAL_ACCOUNT;
 use super::io::Io;
@@ -123,7 +123,7 @@ impl ConfigReader {
             }
             "logtime" => self.set(node, |s| &mut s.logtime),
             "logtime_utc" => self.set(node, |s| &mut s.logtime_utc),
-            "log_format" => self.set(node, |s| &mut s.log_format),
+            "log_format" => self.settings.log_format = self.take(word(node, LogFormat::parse)),
             "logfile" | "log_file" => self.set(node, |s| &mut s.log_file),
             "logfile_size_limit" | "log_size_limit" => self.set(node, |s| &mut s.log_size_limit),
             "logfile_max_num" | "log_max_num" => self.set(node, |s| &mut s.log_max_num),
@@ -215,12 +215,12 @@ impl ConfigReader {
             "store_dir" | "storedir" => self.set(node, |s| &mut s.jetstream.store_dir),
 
             // Options that nats-server does not have.
-            "shards" => self.set(node, |s| &mut s.shards),
-            "busy_poll" => self.set(node, |s| &mut s.busy_poll),
+            "shards" => self.settings.shards = self.take(word(node, Shards::parse)),
+            "busy_poll" => self.settings.busy_poll = self.take(word(node, BusyPoll::parse)),
             "shard_cpus" => self.settings.shard_cpus = self.shard_cpus(node),
             "lock_memory" => self.set(node, |s| &mut s.lock_memory),
             "unix_socket" => self.settings.unix_socket = self.unix_socket(node),
-            "io" => self.set(node, |s| &mut s.io),
+            "io" => self.settings.io = self.take(word(node, Io::parse)),
             "max_pending_total" => self.set(node, |s| &mut s.max_pending_total),
             "resume" => self.set(node, |s| &mut s.resume),
             "failover_after" => self.settings.failover_after = self.take(failover_after(node)),
@@ -274,6 +274,11 @@ impl ConfigReader {
     /// Returns the value, or records the error and returns `None`.
     pub(super) fn take<T>(&mut self, result: Result<T, ConfigError>) -> Option<T> {
         result.map_err(|error| self.errors.push(error)).ok()
+    }
+
+    /// Decodes a value. If it has the wrong type, records the error and returns the default.
+    pub(super) fn read<'de, T: Deserialize<'de> + Default>(&mut self, node: &'de Node) -> T {
+        self.take(decode(node)).unwrap_or_default()
     }
 
     pub(super) fn tls(&mut self, node: &Node, side: tls::Side) -> Option<tls::TlsOptions> {
@@ -333,6 +338,19 @@ pub(super) fn decode<'de, T: Deserialize<'de>>(node: &'de Node) -> Result<T, Con
     T::deserialize(node).map_err(|error| error.or_at(node))
 }
 
+/// Reads an option that is also a flag, with the flag's parser. A number or a boolean is a word
+/// too, as in `shards: 4` and `busy_poll: off`.
+fn word<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Result<T, ConfigError> {
+    let parsed = match &node.value {
+        Value::Text(text) => parse(text),
+        Value::Integer(_) | Value::Bool(_) | Value::Date(_) => parse(&node.value.to_string()),
+        Value::Float(_) | Value::Array(_) | Value::Map(_) => {
+            return Err(node.wrong_kind("expected a string"));
+        }
+    };
+    parsed.map_err(|text| node.error(text))
+}
+
 /// A warning about a value that is valid but probably unintended.
 pub(super) fn field_warning(node: &Node, field: &str, reason: &str) -> ConfigError {
     node.error(format!("invalid use of field {}: {reason}", quote(field)))
@@ -355,7 +373,7 @@ pub(super) fn listen(node: &Node) -> Result<Listen, ConfigError> {
             })?;
             Ok(Listen { host: host.to_owned(), port })
         }
-        other => Err(node.error(format!("expected port or host:port, got {}", other.kind()))),
+        _ => Err(node.wrong_kind("expected port or host:port")),
     }
 }
 
@@ -434,12 +452,7 @@ fn tags(node: &Node) -> Result<Vec<String>, ConfigError> {
                 add(text);
             }
         }
-        other => {
-            let found = other.kind();
-            return Err(
-                node.error(format!("error parsing tags: expected a string or a list, got {found}"))
-            );
-        }
+        _ => return Err(node.wrong_kind("error parsing tags: expected a string or a list")),
     }
     Ok(tags)
 }
@@ -447,10 +460,7 @@ fn tags(node: &Node) -> Result<Vec<String>, ConfigError> {
 fn metadata(node: &Node) -> Result<BTreeMap<String, String>, ConfigError> {
     match &node.value {
         Value::Map(_) => decode(node),
-        other => {
-            let found = other.kind();
-            Err(node.error(format!("error parsing metadata: expected a block, got {found}")))
-        }
+        _ => Err(node.wrong_kind("error parsing metadata: expected a block")),
     }
 }
 
@@ -486,52 +496,5 @@ impl<'de> Deserialize<'de> for SubBarrier {
             "cluster" => Ok(Self::Cluster),
             _ => Err(de::Error::custom("sub_barrier must be 'local' or 'cluster'")),
         }
-    }
-}
-
-impl<'de> Deserialize<'de> for Shards {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(WordOrNumber(Self::parse))
-    }
-}
-
-impl<'de> Deserialize<'de> for BusyPoll {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(WordOrNumber(Self::parse))
-    }
-}
-
-impl<'de> Deserialize<'de> for Io {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(WordOrNumber(Self::parse))
-    }
-}
-
-impl<'de> Deserialize<'de> for LogFormat {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(WordOrNumber(Self::parse))
-    }
-}
-
-/// Passes a string, number or boolean (such as a bare `off`) to a string parser.
-struct WordOrNumber<T>(fn(&str) -> Result<T, String>);
-
-impl<T> Visitor<'_> for WordOrNumber<T> {
-    type Value = T;
-
-    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
-        self.0(text).map_err(E::custom)
-    }
-
-    fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
-        self.visit_str(&number.to_string())
-    }
-
-    fn visit_bool<E: de::Error>(self, boolean: bool) -> Result<T, E> {
-        self.visit_str(if boolean { "true" } else { "false" })
     }
 }

@@ -249,16 +249,12 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         }
         CommandLine::Signal(request) => Invocation::Signal(request),
         // Client test suites run `nats-server -v`, and parse exactly nats-server's line.
-        CommandLine::Version if program == NATS_SERVER => Invocation::Exit {
-            stdout: format!("{NATS_SERVER}: v{}\n", ringmesh_proto::info::COMPATIBLE_VERSION),
-            stderr: String::new(),
-            code: 0,
-        },
-        CommandLine::Version => Invocation::Version,
-        CommandLine::Help => {
-            Invocation::Exit { stdout: flags::usage(program), stderr: String::new(), code: 0 }
+        CommandLine::Version if program == NATS_SERVER => {
+            printed(format!("{NATS_SERVER}: v{}\n", ringmesh_proto::info::COMPATIBLE_VERSION))
         }
-        CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
+        CommandLine::Version => Invocation::Version,
+        CommandLine::Help => printed(flags::usage(program)),
+        CommandLine::Print(stdout) => printed(stdout),
         CommandLine::Manual(manual) => Invocation::Manual(manual),
         CommandLine::Doctor(flags, config) => match run(program, &flags, config) {
             Invocation::Run(loaded) => Invocation::Doctor(Box::new(loaded.options)),
@@ -282,9 +278,7 @@ fn store(program: &str, args: &[String]) -> Invocation {
             return Invocation::Exit { stdout: String::new(), stderr: error.to_string(), code: 2 };
         }
         // clap reports `--help` as an error too.
-        Err(help) => {
-            return Invocation::Exit { stdout: help.to_string(), stderr: String::new(), code: 0 };
-        }
+        Err(help) => return printed(help.to_string()),
     };
     // Without a configuration file, only the environment can provide the key.
     if config.is_none() {
@@ -482,6 +476,10 @@ impl File {
 
 fn failed(program: &str, text: &str) -> Invocation {
     Invocation::Exit { stdout: String::new(), stderr: format!("{program}: {text}\n"), code: 1 }
+}
+
+const fn printed(stdout: String) -> Invocation {
+    Invocation::Exit { stdout, stderr: String::new(), code: 0 }
 }
 
 const NATS_SERVER: &str = "nats-server";

@@ -8,7 +8,7 @@ use super::feature::Feature;
 use super::keys::{ConfigReader, decode, field_warning};
 use super::listen_address::ListenAddress;
 use super::options::Options;
-use super::syntax::tree::{Node, Position, Value};
+use super::syntax::tree::{ConfigError, Node, Position, Value};
 use super::tls::{Side, TlsOptions};
 
 /// Options of the MQTT listener.
@@ -70,9 +70,7 @@ impl ConfigReader {
     /// Reads the block into the settings.
     pub(super) fn mqtt(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.kind();
-            self.errors.push(node.error(format!("Expected mqtt to be a map, got {found}")));
-            return;
+            return self.errors.push(node.wrong_kind("Expected mqtt to be a map"));
         }
         let position = Some(node.position.clone());
         let mut settings = MqttSettings { position, ..MqttSettings::default() };
@@ -96,9 +94,7 @@ impl ConfigReader {
             "authorization" | "authentication" => {
                 self.listener_auth(&mut settings.auth, "mqtt", node);
             }
-            "no_auth_user" => {
-                settings.auth.no_auth_user = self.take(decode(node)).unwrap_or_default();
-            }
+            "no_auth_user" => settings.auth.no_auth_user = self.read(node),
             "ack_wait" | "ackwait" => settings.ack_wait = self.duration("ack_wait", node),
             "js_api_timeout" | "api_timeout" => {
                 settings.api_timeout = self.duration("js_api_timeout", node);
@@ -111,26 +107,19 @@ impl ConfigReader {
                     self.errors.push(node.error(text));
                 }
             }
-            "js_domain" => settings.js_domain = self.take(decode(node)).unwrap_or_default(),
+            "js_domain" => settings.js_domain = self.read(node),
             "stream_replicas" => settings.stream_replicas = self.take(decode(node)),
             "consumer_replicas" => {
                 let reason = "consumer replicas setting ignored in this server version";
                 self.warnings.push(field_warning(node, "consumer_replicas", reason));
             }
-            "consumer_memory_storage" => {
-                let is_on = self.take(decode(node));
-                settings.keeps_consumers_in_memory = is_on.unwrap_or_default();
-            }
+            "consumer_memory_storage" => settings.keeps_consumers_in_memory = self.read(node),
             "consumer_inactive_threshold" | "consumer_auto_cleanup" => {
                 settings.consumer_inactive_threshold =
                     self.duration("consumer_inactive_threshold", node);
             }
-            "reject_qos2_publish" => {
-                settings.rejects_qos2 = self.take(decode(node)).unwrap_or_default();
-            }
-            "downgrade_qos2_subscribe" => {
-                settings.downgrades_qos2 = self.take(decode(node)).unwrap_or_default();
-            }
+            "reject_qos2_publish" => settings.rejects_qos2 = self.read(node),
+            "downgrade_qos2_subscribe" => settings.downgrades_qos2 = self.read(node),
             name => self.unknown(key, name, node, &[]),
         }
     }
@@ -141,10 +130,7 @@ impl MqttSettings {
     /// position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<MqttOptions>, String> {
         let at = self.position.clone();
-        self.validate(options).map_err(|error| match at {
-            Some(at) => format!("{at}: {error}"),
-            None => error,
-        })
+        self.validate(options).map_err(|error| ConfigError::describe(at, error))
     }
 
     fn validate(self, options: &Options) -> Result<Option<MqttOptions>, String> {

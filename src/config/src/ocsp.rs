@@ -178,9 +178,7 @@ fn switch(key: &str, node: &Node) -> Result<Option<bool>, ConfigError> {
     match &node.value {
         Value::Bool(is_on) => Ok(Some(*is_on)),
         Value::Map(_) => Ok(None),
-        other => {
-            Err(node.error(format!("{key} should be a boolean or a block, got {}", other.kind())))
-        }
+        _ => Err(node.wrong_kind(&format!("{key} should be a boolean or a block"))),
     }
 }
 

@@ -135,20 +135,13 @@ impl ConfigReader {
                     Value::Text(text) if text.is_empty() => {}
                     Value::Text(_) => self.operator.operators.push(node.clone()),
                     Value::Array(items) => self.operator.operators.extend(items.iter().cloned()),
-                    other => {
-                        let found = other.kind();
-                        let text = format!(
-                            "error parsing operators: expected a string or a list, got {found}"
-                        );
-                        self.errors.push(node.error(text));
-                    }
+                    _ => self.errors.push(
+                        node.wrong_kind("error parsing operators: expected a string or a list"),
+                    ),
                 }
             }
             "trusted" | "trusted_keys" => {
-                let nodes = match &node.value {
-                    Value::Array(items) => &items[..],
-                    _ => std::slice::from_ref(node),
-                };
+                let nodes = node.items();
                 let keys = nodes.iter().filter_map(|node| self.take(trusted_key(node)));
                 self.operator.trusted = keys.collect();
             }
@@ -158,10 +151,7 @@ impl ConfigReader {
             "resolver_tls" => self.operator.resolver_tls = self.tls(node, Side::Outbound),
             "default_sentinel" => self.operator.sentinel = Some(node.clone()),
             "resolver_pinned_accounts" => {
-                let nodes = match &node.value {
-                    Value::Array(items) => &items[..],
-                    _ => std::slice::from_ref(node),
-                };
+                let nodes = node.items();
                 let keys = nodes.iter().filter_map(|node| self.take(pinned_key(node))).collect();
                 self.operator.pinned = Some((node.clone(), keys));
             }
@@ -562,10 +552,7 @@ fn trusted_key(node: &Node) -> Result<Box<str>, ConfigError> {
             let text = format!("trust key {key} required to be a valid public operator nkey");
             Err(node.error(text))
         }
-        other => {
-            let found = other.kind();
-            Err(node.error(format!("error parsing trusted: expected a string, got {found}")))
-        }
+        _ => Err(node.wrong_kind("error parsing trusted: expected a string")),
     }
 }
 

@@ -186,10 +186,7 @@ fn lost_restriction(name: &str, earlier: &Node, later: &Node) -> Option<String> 
 /// Collects the restrictions in a value, each with whether it is turned on.
 fn restrictions(path: &str, name: &str, node: &Node, found: &mut BTreeMap<String, bool>) {
     let is_on = !matches!(node.value, Value::Bool(false));
-    let items = match &node.value {
-        Value::Array(items) => &items[..],
-        _ => std::slice::from_ref(node),
-    };
+    let items = node.items();
     match name {
         _ if is_denial(name) => {
             let rule = |item: &Node| (format!("rule {} in {path}", item.value), true);

@@ -245,20 +245,10 @@ impl Settings {
     }
 
     fn timing(&self, mut options: Options) -> Result<Options, String> {
-        let set = |slot: &mut Duration, name: &str, nanos: Option<i64>| match nanos {
-            None | Some(0) => Ok(()),
-            Some(nanos) => match u64::try_from(nanos) {
-                Ok(nanos) => {
-                    *slot = Duration::from_nanos(nanos);
-                    Ok(())
-                }
-                Err(_) => Err(format!("{name} can not be negative")),
-            },
-        };
-        set(&mut options.ping_interval, "ping_interval", self.ping_interval)?;
-        set(&mut options.write_deadline, "write_deadline", self.write_deadline)?;
-        set(&mut options.lame_duck_duration, "lame_duck_duration", self.lame_duck_duration)?;
-        set(
+        set_time(&mut options.ping_interval, "ping_interval", self.ping_interval)?;
+        set_time(&mut options.write_deadline, "write_deadline", self.write_deadline)?;
+        set_time(&mut options.lame_duck_duration, "lame_duck_duration", self.lame_duck_duration)?;
+        set_time(
             &mut options.lame_duck_grace_period,
             "lame_duck_grace_period",
             self.lame_duck_grace_period,
@@ -270,9 +260,7 @@ impl Settings {
             );
         }
         options.failover_after = self.failover_after.unwrap_or(options.failover_after);
-        if let Some(policy) = self.write_timeout {
-            options.write_timeout = policy;
-        }
+        options.write_timeout = self.write_timeout.unwrap_or_default();
         options.io = self.io.unwrap_or_default();
         Ok(options)
     }
@@ -305,9 +293,7 @@ impl Settings {
         }
         options.max_subscriptions = positive(self.max_subscriptions);
         options.max_sub_tokens = self.max_sub_tokens;
-        if let Some(shards) = self.shards {
-            options.shards = shards;
-        }
+        options.shards = self.shards.unwrap_or_default();
         Ok(options)
     }
 
@@ -487,13 +473,27 @@ fn payload_over_pending(payload: u32, pending: impl fmt::Display) -> String {
 }
 
 /// Sets a limit, unless the value is absent or 0, which keep the default.
-fn set_number<T: TryFrom<i64>>(slot: &mut T, name: &str, value: Option<i64>) -> Result<(), String> {
+pub(super) fn set_number<T: TryFrom<i64>>(
+    slot: &mut T,
+    name: &str,
+    value: Option<i64>,
+) -> Result<(), String> {
     match value {
         None | Some(0) => return Ok(()),
         Some(..=-1) => return Err(format!("{name} can not be negative")),
         Some(number) => {
             *slot = T::try_from(number).map_err(|_| format!("{name} value is too big"))?;
         }
+    }
+    Ok(())
+}
+
+/// Like [`set_number`], for a duration in nanoseconds.
+pub(super) fn set_time(slot: &mut Duration, name: &str, nanos: Option<i64>) -> Result<(), String> {
+    let mut given = 0;
+    set_number(&mut given, name, nanos)?;
+    if given > 0 {
+        *slot = Duration::from_nanos(given);
     }
     Ok(())
 }

@@ -261,11 +261,9 @@ fn handshake_first(key: &str, node: &Node) -> Result<HandshakeFirst, ConfigError
         Value::Bool(true) => return Ok(HandshakeFirst::Yes),
         Value::Bool(false) => return Ok(HandshakeFirst::No),
         Value::Text(text) => text,
-        other => {
+        _ => {
             let key = quote(key);
-            let found = other.kind();
-            let text = format!("field {key} should be a boolean or a string, got {found}");
-            return Err(node.error(text));
+            return Err(node.wrong_kind(&format!("field {key} should be a boolean or a string")));
         }
     };
     match text.to_lowercase().as_str() {
@@ -481,7 +479,7 @@ fn version(node: &Node) -> Result<TlsVersion, ConfigError> {
 fn certificates(node: &Node) -> Result<Vec<CertificateFiles>, ConfigError> {
     let context = "error parsing certificates config:";
     let Value::Array(entries) = &node.value else {
-        return Err(node.error(format!("{context} expected a list, got {}", node.value.kind())));
+        return Err(node.wrong_kind(&format!("{context} expected a list")));
     };
     let mut chains = Vec::with_capacity(entries.len());
     for entry in entries {
@@ -490,8 +488,7 @@ fn certificates(node: &Node) -> Result<Vec<CertificateFiles>, ConfigError> {
         for (key, value) in entry.entries() {
             last = value;
             let Value::Text(path) = &value.value else {
-                let text = format!("{context} expected a string, got {}", value.value.kind());
-                return Err(value.error(text));
+                return Err(value.wrong_kind(&format!("{context} expected a string")));
             };
             match key.as_str() {
                 "cert_file" => files.cert_file.clone_from(path),

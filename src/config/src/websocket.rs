@@ -13,6 +13,7 @@ use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
+use super::settings::positive;
 use super::syntax::tree::{ConfigError, Node, Position, Value};
 use super::tls::{Side, TlsOptions};
 
@@ -75,9 +76,7 @@ impl ConfigReader {
     /// Reads the block into the settings.
     pub(super) fn websocket(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.kind();
-            self.errors.push(node.error(format!("Expected websocket to be a map, got {found}")));
-            return;
+            return self.errors.push(node.wrong_kind("Expected websocket to be a map"));
         }
         let position = Some(node.position.clone());
         let mut settings = WebSocketSettings { position, ..WebSocketSettings::default() };
@@ -94,18 +93,16 @@ impl ConfigReader {
                 self.listen_address(&mut settings.address, &name, node);
             }
             "advertise" => settings.advertise = self.take(decode(node)),
-            "no_tls" => settings.no_tls = self.take(decode(node)).unwrap_or_default(),
+            "no_tls" => settings.no_tls = self.read(node),
             "tls" => settings.tls = self.tls(node, Side::Clients),
-            "same_origin" => settings.same_origin = self.take(decode(node)).unwrap_or_default(),
+            "same_origin" => settings.same_origin = self.read(node),
             "allowed_origins" | "allowed_origin" | "allow_origins" | "allow_origin" | "origins"
             | "origin" => settings.allowed_origins = self.take(texts(node)).unwrap_or_default(),
             "handshake_timeout" => settings.handshake_timeout = self.take(timeout(node)),
-            "compress" | "compression" => {
-                settings.compression = self.take(decode(node)).unwrap_or_default();
-            }
-            "user_cookie" => settings.cookies.user = self.take(decode(node)).unwrap_or_default(),
-            "pass_cookie" => settings.cookies.pass = self.take(decode(node)).unwrap_or_default(),
-            "token_cookie" => settings.cookies.token = self.take(decode(node)).unwrap_or_default(),
+            "compress" | "compression" => settings.compression = self.read(node),
+            "user_cookie" => settings.cookies.user = self.read(node),
+            "pass_cookie" => settings.cookies.pass = self.read(node),
+            "token_cookie" => settings.cookies.token = self.read(node),
             "headers" => {
                 for (name, value) in node.entries() {
                     if let Some(value) = self.take(decode::<String>(value)) {
@@ -116,9 +113,7 @@ impl ConfigReader {
             "authorization" | "authentication" => {
                 self.listener_auth(&mut settings.auth, "websocket", node);
             }
-            "no_auth_user" => {
-                settings.auth.no_auth_user = self.take(decode(node)).unwrap_or_default();
-            }
+            "no_auth_user" => settings.auth.no_auth_user = self.read(node),
             "jwt_cookie" => {
                 let name = self.take(decode::<String>(node)).filter(|name| !name.is_empty());
                 settings.jwt_cookie = name.map(|name| (node.position.clone(), name));
@@ -133,13 +128,7 @@ fn texts(node: &Node) -> Result<Vec<String>, ConfigError> {
     match &node.value {
         Value::Text(text) => Ok(vec![text.clone()]),
         Value::Array(_) => decode(node),
-        other => {
-            let text = format!(
-                "error parsing allowed origins: expected a string or a list, got {}",
-                other.kind()
-            );
-            Err(node.error(text))
-        }
+        _ => Err(node.wrong_kind("error parsing allowed origins: expected a string or a list")),
     }
 }
 
@@ -162,10 +151,7 @@ impl WebSocketSettings {
         let at = self.position.clone();
         let cookie = self.jwt_cookie.clone();
         let checked = self.validate(options);
-        let with_position = |at: Option<Position>, error| match at {
-            Some(at) => format!("{at}: {error}"),
-            None => error,
-        };
+
         match (checked, cookie) {
             (Ok(Some(mut websocket)), Some((_, name))) if options.operator.is_some() => {
                 websocket.cookies.jwt = name;
@@ -177,9 +163,9 @@ impl WebSocketSettings {
                      authentication via cookie {}: use user_cookie and pass_cookie, or token_cookie",
                     quote(&name)
                 );
-                Err(with_position(Some(at), error))
+                Err(ConfigError::describe(Some(at), error))
             }
-            (checked, _) => checked.map_err(|error| with_position(at, error)),
+            (checked, _) => checked.map_err(|error| ConfigError::describe(at, error)),
         }
     }
 
@@ -230,11 +216,7 @@ impl WebSocketSettings {
             cookies: self.cookies,
             headers: self.headers,
             auth,
-            ping_interval: self
-                .ping_interval
-                .and_then(|nanos| u64::try_from(nanos).ok())
-                .filter(|nanos| *nanos > 0)
-                .map(Duration::from_nanos),
+            ping_interval: positive(self.ping_interval).map(Duration::from_nanos),
         }))
     }
 }

@@ -18,11 +18,12 @@ use std::time::Duration;
 use ringmesh_auth::HashJob;
 use ringmesh_base::files;
 use ringmesh_base::ids::{ConnId, ShardId};
-use ringmesh_config::{Advertise, ClusterOptions, GatewayOptions, Options, join_host_port};
+use ringmesh_config::{
+    Advertise, ClusterOptions, GatewayOptions, Options, RoutePermissions, join_host_port,
+};
 use ringmesh_mesh::{Action, ClientUrls, Event, LinkState, Mesh, MeshOptions, RemoteGateway, Task};
 use ringmesh_monitor::{Member, MemberState, MeshView, RouteRules};
 use ringmesh_proto::info::COMPATIBLE_VERSION;
-use ringmesh_proto::route_info;
 use ringmesh_ring::{Clocks, Time};
 use ringmesh_shard::ShardCommand;
 use tokio::sync::{Mutex, mpsc};
@@ -318,15 +319,8 @@ pub(super) fn mesh_options(
 
 /// The locally configured route permissions.
 fn own_rules(cluster: &ClusterOptions) -> RouteRules {
-    let rules = |rules: &ringmesh_config::SubjectRules| route_info::SubjectRules {
-        allow: rules.allow.clone(),
-        deny: rules.deny.clone(),
-    };
-    let permissions = cluster.permissions.as_ref();
-    RouteRules {
-        import: permissions.and_then(|permissions| permissions.import.as_ref()).map(rules),
-        export: permissions.and_then(|permissions| permissions.export.as_ref()).map(rules),
-    }
+    let RoutePermissions { import, export } = cluster.permissions.clone().unwrap_or_default();
+    RouteRules { import, export }
 }
 
 /// Converts `connect_error_reports` or `reconnect_error_reports`: one failed dial in `every` is

@@ -52,8 +52,7 @@ impl ConfigReader {
         read: fn(&Node) -> Result<Option<T>, ConfigError>,
     ) -> Vec<(&'a Node, T)> {
         let Value::Array(items) = &node.value else {
-            let text = format!("{what}s should be an array, got {}", node.value.kind());
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_kind(&format!("{what}s should be an array")));
             return Vec::new();
         };
         let mut found = Vec::new();
@@ -61,9 +60,9 @@ impl ConfigReader {
             if matches!(item.value, Value::Map(_)) {
                 found.extend(self.take(read(item)).flatten().map(|shared| (item, shared)));
             } else {
-                let wrong = item.value.kind();
-                let text = format!("{what} Items should be a map with type entry, got {wrong}");
-                self.errors.push(item.error(text));
+                self.errors.push(
+                    item.wrong_kind(&format!("{what} Items should be a map with type entry")),
+                );
             }
         }
         found
@@ -87,9 +86,7 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
         match name.as_str() {
             "stream" | "service" => {
                 let Value::Text(subject) = &value.value else {
-                    let found = value.value.kind();
-                    let text = format!("Expected {name} name to be string, got {found}");
-                    return Err(value.error(text));
+                    return Err(value.wrong_kind(&format!("Expected {name} name to be string")));
                 };
                 if let Some((before, _)) = shared {
                     let before = before.name();
@@ -248,8 +245,7 @@ fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
 fn origin(name: &str, node: &Node) -> Result<(String, String), ConfigError> {
     if !matches!(node.value, Value::Map(_)) {
         let kind = if name == "stream" { "Stream" } else { "Service" };
-        let found = node.value.kind();
-        return Err(node.error(format!("{kind} entry should be an account map, got {found}")));
+        return Err(node.wrong_kind(&format!("{kind} entry should be an account map")));
     }
     let mut account = String::new();
     let mut subject = String::new();

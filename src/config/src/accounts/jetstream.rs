@@ -60,8 +60,12 @@ fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigErr
         "max_ack_pending" => &mut limits.max_ack_pending,
         "max_bytes_required" | "max_stream_bytes" | "max_bytes" => {
             let Value::Bool(boolean) = value else {
-                let text = format!("Expected a parseable bool for {}, got {value}", quote(key));
-                return Some(node.error(text));
+                return Some(
+                    node.error(format!(
+                        "Expected a parseable bool for {}, got {value}",
+                        quote(key)
+                    )),
+                );
             };
             limits.max_bytes_required = *boolean;
             return None;
@@ -76,8 +80,9 @@ fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigErr
         _ => return Some(node.error(format!("unknown field {}", quote(key)))),
     };
     let Value::Integer(number) = value else {
-        let text = format!("Expected a parseable size for {}, got {value}", quote(key));
-        return Some(node.error(text));
+        return Some(
+            node.error(format!("Expected a parseable size for {}, got {value}", quote(key))),
+        );
     };
     *field = *number;
     None

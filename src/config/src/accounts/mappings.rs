@@ -8,7 +8,7 @@ use ringmesh_base::duration::quote;
 use ringmesh_base::subject;
 use ringmesh_base::subject::transform::Transform;
 
-use crate::keys::ConfigReader;
+use crate::keys::{ConfigReader, decode};
 use crate::syntax::tree::{ConfigError, Node, Value, ValueKind};
 
 impl ConfigReader {
@@ -73,9 +73,9 @@ fn destination(node: &Node) -> Result<WeightedDestination, ConfigError> {
     let mut cluster = String::new();
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
-            "dest" | "destination" => subject = text(value)?,
+            "dest" | "destination" => subject = decode(value)?,
             "weight" => weight = Some(percent(value)?),
-            "cluster" => cluster = text(value)?,
+            "cluster" => cluster = decode(value)?,
             // The entry defines a variable.
             _ if value.used => {}
             _ => {
@@ -87,10 +87,6 @@ fn destination(node: &Node) -> Result<WeightedDestination, ConfigError> {
     let missing = || format!("Missing weight for mapping destination {}", quote(&subject));
     let weight = weight.ok_or_else(|| node.error(missing()))?;
     Ok(WeightedDestination { subject, weight, cluster })
-}
-
-fn text(node: &Node) -> Result<String, ConfigError> {
-    crate::keys::decode(node)
 }
 
 /// Reads `20`, `"20"` or `"20%"`.

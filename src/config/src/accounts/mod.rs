@@ -155,8 +155,7 @@ impl ConfigReader {
     fn account_limits(&mut self, node: &Node) -> AccountLimits {
         let mut limits = AccountLimits::default();
         if !matches!(node.value, Value::Map(_)) {
-            let text = format!("Expected account limits to be a map/struct, got {}", node.value);
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_value("Expected account limits to be a map/struct"));
         }
         for (key, value) in node.entries() {
             let limit = match key.to_lowercase().as_str() {

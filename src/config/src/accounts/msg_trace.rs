@@ -45,13 +45,11 @@ fn msg_trace(key: &str, node: &Node) -> Result<MsgTrace, ConfigError> {
                 }
             }
         }
-        other => {
+        _ => {
             let key = quote(key);
-            let found = other.kind();
-            let text = format!(
-                "Expected account message trace {key} to be a string or a map/struct, got {found}"
-            );
-            return Err(node.error(text));
+            return Err(node.wrong_kind(&format!(
+                "Expected account message trace {key} to be a string or a map/struct"
+            )));
         }
     }
     let none = "Trace destination sampling ignored since no destination was set";
@@ -61,8 +59,7 @@ fn msg_trace(key: &str, node: &Node) -> Result<MsgTrace, ConfigError> {
 fn subject_of(key: &str, node: &Node) -> Result<Box<str>, ConfigError> {
     let Value::Text(text) = &node.value else {
         let key = quote(key);
-        let found = node.value.kind();
-        return Err(node.error(format!("Field {key} should be a string, got {found}")));
+        return Err(node.wrong_kind(&format!("Field {key} should be a string")));
     };
     if !subject::is_valid_literal(text.as_bytes()) {
         return Err(node.error(format!("Trace destination {} is not valid", quote(text))));
@@ -77,13 +74,11 @@ fn percent(key: &str, node: &Node) -> Result<u8, ConfigError> {
         Value::Text(text) => text.trim_end_matches('%').trim().parse().map_err(|_| {
             node.error(format!("Invalid trace destination sampling value {}", quote(text)))
         })?,
-        other => {
+        _ => {
             let key = quote(key);
-            let found = other.kind();
-            let text = format!(
-                "Trace destination sampling field {key} should be an integer or a percentage, got {found}"
-            );
-            return Err(node.error(text));
+            return Err(node.wrong_kind(&format!(
+                "Trace destination sampling field {key} should be an integer or a percentage"
+            )));
         }
     };
     u8::try_from(number).ok().filter(|percent| (1..=100).contains(percent)).ok_or_else(|| {

@@ -29,9 +29,7 @@ impl ConfigReader {
     /// `issuer` or `auth_users`.
     pub(crate) fn callout(&mut self, node: &Node) -> Option<CalloutOptions> {
         if !matches!(node.value, Value::Map(_)) {
-            let text =
-                format!("Expected authorization callout to be a map/struct, got {}", node.value);
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_value("Expected authorization callout to be a map/struct"));
             return None;
         }
         let mut callout =
@@ -44,9 +42,7 @@ impl ConfigReader {
                 "issuer" => {
                     callout.issuer = self.take(public_key(value, "account")).unwrap_or_default();
                 }
-                "account" | "acc" => {
-                    callout.account = self.take(decode(value)).unwrap_or_default();
-                }
+                "account" | "acc" => callout.account = self.read(value),
                 "auth_users" | "users" => {
                     callout.users = self.take(names(value, "auth_users")).unwrap_or_default();
                 }
@@ -95,7 +91,7 @@ fn public_key(node: &Node, kind: &str) -> Result<String, ConfigError> {
 fn names(node: &Node, field: &str) -> Result<Vec<String>, ConfigError> {
     match &node.value {
         Value::Array(items) => items.iter().map(decode).collect(),
-        other => Err(node.error(format!("Expected {field} field to be an array, got {other}"))),
+        _ => Err(node.wrong_value(&format!("Expected {field} field to be an array"))),
     }
 }
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::{check_password, timeout_seconds};
-use crate::keys::{ConfigReader, decode};
+use crate::keys::ConfigReader;
 use crate::options::Options;
 use crate::settings::validate_no_auth_user;
 use crate::syntax::tree::{Node, Value, ValueKind};
@@ -59,11 +59,9 @@ impl ConfigReader {
         }
         for (key, value) in node.entries() {
             match key.to_lowercase().as_str() {
-                "user" | "username" => settings.user = self.take(decode(value)).unwrap_or_default(),
-                "pass" | "password" => {
-                    settings.password = self.take(decode(value)).unwrap_or_default();
-                }
-                "token" => settings.token = self.take(decode(value)).unwrap_or_default(),
+                "user" | "username" => settings.user = self.read(value),
+                "pass" | "password" => settings.password = self.read(value),
+                "token" => settings.token = self.read(value),
                 "timeout" => {
                     let context = "error parsing authorization config, 'timeout'";
                     let seconds = self.take(timeout_seconds(value, context));

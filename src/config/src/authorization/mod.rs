@@ -164,9 +164,9 @@ impl ConfigReader {
             last = value;
             let name = key.to_lowercase();
             match name.as_str() {
-                "user" | "username" => user.user = self.take(decode(value)).unwrap_or_default(),
-                "pass" | "password" => user.password = self.take(decode(value)).unwrap_or_default(),
-                "nkey" => nkey = self.take(decode(value)).unwrap_or_default(),
+                "user" | "username" => user.user = self.read(value),
+                "pass" | "password" => user.password = self.read(value),
+                "nkey" => nkey = self.read(value),
                 "allowed_connection_types" | "connection_types" | "clients" => {
                     user.connection_types = self.take(connection_types(value)).unwrap_or_default();
                 }
@@ -241,12 +241,12 @@ fn connection_types(node: &Node) -> Result<ConnectionTypes, ConfigError> {
     const CONTEXT: &str = "error parsing allowed connection types: expected a string";
     let name = |node: &Node| match &node.value {
         Value::Text(name) => Ok(name.to_uppercase()),
-        other => Err(node.error(format!("{CONTEXT}, got {}", other.kind()))),
+        _ => Err(node.wrong_kind(&format!("{CONTEXT}"))),
     };
     let names = match &node.value {
         Value::Text(name) => vec![name.to_uppercase()],
         Value::Array(items) => items.iter().map(name).collect::<Result<_, _>>()?,
-        other => return Err(node.error(format!("{CONTEXT} or a list, got {}", other.kind()))),
+        _ => return Err(node.wrong_kind(&format!("{CONTEXT} or a list"))),
     };
     if names.is_empty() {
         return Ok(ConnectionTypes::ALL);

@@ -18,8 +18,7 @@ impl ConfigReader {
     /// Parses `permissions` or `default_permissions`.
     pub(crate) fn user_permissions(&mut self, node: &Node) -> Option<Arc<Permissions>> {
         if !matches!(node.value, Value::Map(_)) {
-            let text = format!("Expected permissions to be a map/struct, got {}", node.value);
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_value("Expected permissions to be a map/struct"));
             return None;
         }
         let mut found = Rules::default();

@@ -21,9 +21,7 @@ impl ConfigReader {
     /// Reads the block into the settings.
     pub(crate) fn cluster(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.kind();
-            self.errors.push(node.error(format!("Expected map to define cluster, got {found}")));
-            return;
+            return self.errors.push(node.wrong_kind("Expected map to define cluster"));
         }
         self.settings.cluster = ClusterSettings::default();
         self.cluster_position = Some(node.position.clone());
@@ -77,11 +75,7 @@ impl ConfigReader {
                     self.settings.cluster.accounts = Some(names);
                 }
             }
-            "compression" => {
-                if let Err(error) = self.settings.cluster.compression.read(node) {
-                    self.errors.push(error);
-                }
-            }
+            "compression" => self.errors.extend(self.settings.cluster.compression.read(node).err()),
             "max_pending" => self.set_in_cluster(node, |c| &mut c.max_pending),
 
             "ping_interval" => {
@@ -187,16 +181,9 @@ fn pinned_accounts(node: &Node) -> Result<Vec<String>, ConfigError> {
             .iter()
             .map(|item| match &item.value {
                 Value::Text(name) => Ok(name.clone()),
-                other => Err(item.error(format!(
-                    "error parsing accounts: expected a string, got {}",
-                    other.kind()
-                ))),
+                _ => Err(item.wrong_kind("error parsing accounts: expected a string")),
             })
             .collect(),
-        other => {
-            let found = other.kind();
-            Err(node
-                .error(format!("error parsing accounts: expected a string or a list, got {found}")))
-        }
+        _ => Err(node.wrong_kind("error parsing accounts: expected a string or a list")),
     }
 }

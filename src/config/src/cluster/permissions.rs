@@ -6,6 +6,7 @@
 
 use ringmesh_base::duration::quote;
 use ringmesh_base::subject::is_valid_filter;
+pub use ringmesh_proto::route_info::SubjectRules;
 
 use crate::keys::ConfigReader;
 use crate::syntax::TYPOGRAPHIC_QUOTES;
@@ -20,15 +21,6 @@ pub struct RoutePermissions {
     /// `export`: limits the subscriptions accepted from other servers, and so the messages sent to
     /// them. `None` allows everything.
     pub export: Option<SubjectRules>,
-}
-
-/// Allow and deny lists.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SubjectRules {
-    /// Filters, one of which has to match; empty allows everything.
-    pub allow: Vec<String>,
-    /// Filters of which none may match.
-    pub deny: Vec<String>,
 }
 
 /// The direction that a rule applies to.

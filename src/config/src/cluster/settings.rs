@@ -11,13 +11,11 @@ use ringmesh_transport::Compression;
 
 use super::permissions::RoutePermissions;
 use super::route_url::{CLUSTER_PORT_DEFAULT, RouteUrl, Url};
-use super::{
-    ClusterOptions, MAX_PENDING_DEFAULT, PING_INTERVAL_MAX, POOL_SIZE_DEFAULT, RouteAuthorization,
-};
+use super::{ClusterOptions, PING_INTERVAL_MAX, POOL_SIZE_DEFAULT, RouteAuthorization};
 use crate::compression::CompressionSettings;
 use crate::options::{Advertise, WriteTimeout};
 use crate::redact::redact;
-use crate::settings::port_number;
+use crate::settings::{port_number, set_number, set_time};
 use crate::tls::{TlsOptions, check_mapped_user, default_auth_timeout};
 
 /// Unvalidated cluster settings.
@@ -129,17 +127,13 @@ impl ClusterSettings {
         mut options: ClusterOptions,
         parent: &ParentSettings<'_>,
     ) -> Result<ClusterOptions, String> {
-        let time = |name: &str, nanos: Option<i64>, default: Duration| match nanos {
-            None | Some(0) => Ok(default),
-            Some(nanos) => u64::try_from(nanos)
-                .map(Duration::from_nanos)
-                .map_err(|_| format!("cluster {name} can not be negative")),
-        };
-        options.ping_interval = time("ping_interval", self.ping_interval, parent.ping_interval)?;
+        options.ping_interval = parent.ping_interval;
+        set_time(&mut options.ping_interval, "cluster ping_interval", self.ping_interval)?;
         options.ping_interval = options.ping_interval.min(PING_INTERVAL_MAX);
-        options.ping_max = count("ping_max", self.ping_max)?.unwrap_or(parent.ping_max);
-        options.write_deadline =
-            time("write_deadline", self.write_deadline, parent.write_deadline)?;
+        options.ping_max = parent.ping_max;
+        set_number(&mut options.ping_max, "cluster ping_max", self.ping_max)?;
+        options.write_deadline = parent.write_deadline;
+        set_time(&mut options.write_deadline, "cluster write_deadline", self.write_deadline)?;
         options.write_timeout = self.write_timeout.unwrap_or_default();
         options.auth_timeout = match self.auth_timeout_seconds {
             Some(seconds) if seconds != 0.0 => {
@@ -186,16 +180,10 @@ impl ClusterSettings {
     }
 
     fn rest(self, mut options: ClusterOptions) -> Result<ClusterOptions, String> {
-        options.connect_retries = match self.connect_retries {
-            // Negative means zero, as in nats-server.
-            Some(..=-1) => 0,
-            retries => count("connect_retries", retries)?.unwrap_or(0),
-        };
-        options.max_pending = match self.max_pending {
-            None | Some(0) => MAX_PENDING_DEFAULT,
-            Some(bytes) => u64::try_from(bytes)
-                .map_err(|_| String::from("cluster max_pending can not be negative"))?,
-        };
+        // Negative means zero, as in nats-server.
+        let retries = self.connect_retries.map(|retries| retries.max(0));
+        set_number(&mut options.connect_retries, "cluster connect_retries", retries)?;
+        set_number(&mut options.max_pending, "cluster max_pending", self.max_pending)?;
         options.is_max_pending_set = self.max_pending.is_some_and(|max| max > 0);
         options.name = self.name.filter(|name| !name.is_empty());
         options.no_advertise = self.no_advertise.unwrap_or(false);
@@ -225,17 +213,6 @@ pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
 
 fn repeated(names: &[String]) -> Option<&String> {
     names.iter().enumerate().find(|(at, name)| names[..*at].contains(name)).map(|(_, name)| name)
-}
-
-/// Parses a count. Unset and 0 yield `None`, for the default.
-fn count(name: &str, number: Option<i64>) -> Result<Option<u32>, String> {
-    match number {
-        None | Some(0) => Ok(None),
-        Some(..=-1) => Err(format!("cluster {name} can not be negative")),
-        Some(number) => {
-            u32::try_from(number).map(Some).map_err(|_| format!("cluster {name} value is too big"))
-        }
-    }
 }
 
 /// Parses an advertised address: `host`, `host:port` or a URL.

@@ -23,7 +23,7 @@ use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options, WriteTimeout};
 use super::pings::PingOptions;
-use super::syntax::tree::{Node, Position, Value, ValueKind};
+use super::syntax::tree::{ConfigError, Node, Position, Value, ValueKind};
 use super::tls::{Side, TlsOptions, default_auth_timeout};
 use super::unsupported;
 use remotes::{LeafRemote, ParentSettings, RemoteSettings, into_remotes, positive};
@@ -100,7 +100,7 @@ pub struct LeafnodeUser {
 }
 
 /// Unvalidated leaf node settings.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LeafnodeSettings {
     address: ListenAddress,
     unix_socket: Option<crate::UnixSocket>,
@@ -131,9 +131,7 @@ impl ConfigReader {
     /// Reads the block into the settings.
     pub(super) fn leafnodes(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.kind();
-            let text = format!("Expected map to define a leafnode, got {found}");
-            return self.errors.push(node.error(text));
+            return self.errors.push(node.wrong_kind("Expected map to define a leafnode"));
         }
         let position = Some(node.position.clone());
         let mut settings = LeafnodeSettings { position, ..LeafnodeSettings::default() };
@@ -151,10 +149,8 @@ impl ConfigReader {
             }
             "unix_socket" => settings.unix_socket = self.unix_socket(node),
             "advertise" | "leafnode_advertise" => settings.advertise = self.take(decode(node)),
-            "no_advertise" => settings.no_advertise = self.take(decode(node)).unwrap_or_default(),
-            "isolate_leafnode_interest" | "isolate" => {
-                settings.are_isolated = self.take(decode(node)).unwrap_or_default();
-            }
+            "no_advertise" => settings.no_advertise = self.read(node),
+            "isolate_leafnode_interest" | "isolate" => settings.are_isolated = self.read(node),
             "tls" => settings.tls = self.tls(node, Side::Clients),
             "authorization" | "authentication" => self.leafnode_login(settings, node),
             "remotes" => settings.remotes = self.leaf_remotes(node),
@@ -167,10 +163,7 @@ impl ConfigReader {
             "ping_interval" => settings.pings.interval = self.ping_interval(node),
             "ping_max" => settings.pings.max = self.ping_max(node),
             "min_version" | "minimum_version" => settings.min_version = self.min_version(node),
-            "compression" => {
-                let read = settings.compression.read(node);
-                self.take(read);
-            }
+            "compression" => self.errors.extend(settings.compression.read(node).err()),
             name => self.unknown(key, name, node, &[]),
         }
     }
@@ -253,9 +246,9 @@ impl ConfigReader {
 
     fn leafnode_user_key(&mut self, user: &mut LeafnodeUser, key: &str, node: &Node) {
         match key.to_lowercase().as_str() {
-            "user" | "username" => user.name = self.take(decode(node)).unwrap_or_default(),
-            "pass" | "password" => user.password = self.take(decode(node)).unwrap_or_default(),
-            "account" => user.account = self.take(decode(node)).unwrap_or_default(),
+            "user" | "username" => user.name = self.read(node),
+            "pass" | "password" => user.password = self.read(node),
+            "account" => user.account = self.read(node),
             "rate_limit" => user.rate_limit = self.rate_limit(node),
             // Leaf node users have the same unsupported keys as the `authorization` of routes.
             name => self.unknown(key, name, node, unsupported::ROUTE_AUTHORIZATION),
@@ -265,7 +258,7 @@ impl ConfigReader {
     /// Applies `nkey` after the user's other keys, to detect conflicts.
     fn leafnode_nkey(&mut self, user: &mut LeafnodeUser, node: Option<&Node>) {
         let Some(node) = node else { return };
-        let nkey: String = self.take(decode(node)).unwrap_or_default();
+        let nkey: String = self.read(node);
         match check_nkey(&nkey, &user.name, &user.password) {
             Ok(()) => {
                 user.name = nkey;
@@ -300,10 +293,7 @@ impl LeafnodeSettings {
     /// the block's position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
         let at = self.position.clone();
-        self.validate(options).map_err(|error| match at {
-            Some(at) => format!("{at}: {error}"),
-            None => error,
-        })
+        self.validate(options).map_err(|error| ConfigError::describe(at, error))
     }
 
     fn validate(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {

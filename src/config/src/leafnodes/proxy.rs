@@ -50,8 +50,7 @@ impl ConfigReader {
     /// Reads `proxy`; `None` if the block is empty or invalid.
     pub(super) fn leaf_proxy(&mut self, node: &Node) -> Option<LeafProxy> {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.kind();
-            self.errors.push(node.error(format!("Expected proxy to be a map, got {found}")));
+            self.errors.push(node.wrong_kind("Expected proxy to be a map"));
             return None;
         }
         let mut settings = ProxySettings::default();

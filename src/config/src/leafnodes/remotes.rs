@@ -6,6 +6,7 @@ use ringmesh_auth::UserKey;
 use ringmesh_auth::jwt::is_public_key;
 use ringmesh_base::duration::quote;
 use ringmesh_transport::{Compression, Mode};
+use smart_default::SmartDefault;
 
 use super::proxy::{self, LeafProxy};
 use crate::accounts::GLOBAL_ACCOUNT;
@@ -29,7 +30,7 @@ const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 const RECONNECT_DEFAULT: Duration = Duration::from_secs(1);
 
 /// An outbound leaf node connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub struct LeafRemote {
     /// `urls` or `url`, which may include credentials.
     pub urls: Vec<RouteUrl>,
@@ -58,6 +59,7 @@ pub struct LeafRemote {
     /// `first_info_timeout`: the timeout for the hub's first INFO.
     pub first_info_timeout: Duration,
     /// `compression`.
+    #[default(Compression::of(Mode::Auto))]
     pub compression: Compression,
     /// `hub`: this server acts as the hub although it initiates the connection.
     pub is_hub: bool,
@@ -89,27 +91,15 @@ pub(crate) struct ParentSettings {
 }
 
 /// Unvalidated settings of a remote.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub(crate) struct RemoteSettings {
-    urls: Vec<RouteUrl>,
-    account: Option<String>,
-    no_randomize: bool,
-    key: Option<RemoteCredentials>,
-    deny_imports: Vec<String>,
-    deny_exports: Vec<String>,
-    tls: Option<TlsOptions>,
-    proxy: Option<LeafProxy>,
-    requests_isolation: bool,
-    is_isolated: bool,
-    ignores_discovered: bool,
+    /// Complete but for its timeouts, its compression, and what the parent block adds.
+    remote: LeafRemote,
     /// In nanoseconds.
     first_info_timeout: Option<i64>,
     /// In nanoseconds.
     dial_timeout: Option<i64>,
     compression: CompressionSettings,
-    is_hub: bool,
-    ws_compression: bool,
-    ws_no_masking: bool,
     is_disabled: bool,
     /// The position of the remote's block, for errors.
     position: Position,
@@ -119,9 +109,7 @@ impl ConfigReader {
     /// Reads `remotes`.
     pub(crate) fn leaf_remotes(&mut self, node: &Node) -> Vec<RemoteSettings> {
         let Value::Array(entries) = &node.value else {
-            let found = node.value.kind();
-            let text = format!("Expected remotes field to be an array, got {found}");
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_kind("Expected remotes field to be an array"));
             return Vec::new();
         };
         entries.iter().filter_map(|entry| self.leaf_remote(entry)).collect()
@@ -129,43 +117,35 @@ impl ConfigReader {
 
     fn leaf_remote(&mut self, node: &Node) -> Option<RemoteSettings> {
         if !matches!(node.value, Value::Map(_)) {
-            let found = &node.value;
-            let text = format!("Expected remote leafnode entry to be a map/struct, got {found}");
-            self.errors.push(node.error(text));
+            self.errors.push(node.wrong_value("Expected remote leafnode entry to be a map/struct"));
             return None;
         }
-        let mut remote = RemoteSettings {
-            urls: Vec::new(),
-            account: None,
-            no_randomize: false,
-            key: None,
-            deny_imports: Vec::new(),
-            deny_exports: Vec::new(),
-            tls: None,
-            proxy: None,
-            requests_isolation: false,
-            is_isolated: false,
-            ignores_discovered: false,
+        let mut settings = RemoteSettings {
+            remote: LeafRemote::default(),
             first_info_timeout: None,
             dial_timeout: None,
             compression: CompressionSettings::default(),
-            is_hub: false,
-            ws_compression: false,
-            ws_no_masking: false,
             is_disabled: false,
             position: node.position.clone(),
         };
+        let remote = &mut settings.remote;
         for (key, value) in node.entries() {
-            let name = key.to_lowercase();
-            if let Some(flag) = remote.flag(&name) {
-                *flag = self.take(decode(value)).unwrap_or_default();
-                continue;
-            }
-            match name.as_str() {
-                "dial_timeout" => remote.dial_timeout = self.duration(key, value),
-                "first_info_timeout" => remote.first_info_timeout = self.duration(key, value),
+            match key.to_lowercase().as_str() {
+                "no_randomize" | "dont_randomize" => remote.no_randomize = self.read(value),
+                "request_isolation" => remote.requests_isolation = self.read(value),
+                "isolate_leafnode_interest" | "isolate" => remote.is_isolated = self.read(value),
+                "hub" => remote.is_hub = self.read(value),
+                "disabled" => settings.is_disabled = self.read(value),
+                "ws_compression"
+                | "ws_compress"
+                | "websocket_compression"
+                | "websocket_compress" => remote.ws_compression = self.read(value),
+                "ws_no_masking" | "websocket_no_masking" => remote.ws_no_masking = self.read(value),
+                "ignore_discovered_servers" => remote.ignores_discovered = self.read(value),
+                "dial_timeout" => settings.dial_timeout = self.duration(key, value),
+                "first_info_timeout" => settings.first_info_timeout = self.duration(key, value),
                 "url" | "urls" => remote.urls = self.hub_urls(value),
-                "account" | "local" => remote.account = self.take(decode(value)),
+                "account" | "local" => remote.account = self.read(value),
                 "credentials" | "creds" => {
                     remote.key = self.take(expanded_path(value)).map(RemoteCredentials::File);
                 }
@@ -174,14 +154,11 @@ impl ConfigReader {
                 "deny_exports" | "deny_export" => remote.deny_exports = self.hub_denials(value),
                 "tls" => remote.tls = self.tls(value, Side::Hubs),
                 "proxy" => remote.proxy = self.leaf_proxy(value),
-                "compression" => {
-                    let read = remote.compression.read(value);
-                    self.take(read);
-                }
+                "compression" => self.errors.extend(settings.compression.read(value).err()),
                 name => self.unknown(key, name, value, unsupported::LEAF_REMOTES),
             }
         }
-        Some(remote)
+        Some(settings)
     }
 
     fn hub_seed(&mut self, node: &Node) -> Option<RemoteCredentials> {
@@ -202,10 +179,10 @@ impl ConfigReader {
         let entries = match &node.value {
             Value::Array(entries) => &entries[..],
             Value::Text(_) => std::slice::from_ref(node),
-            other => {
-                let text =
-                    format!("Expected remote leafnode url to be an array or string, got {other}");
-                self.errors.push(node.error(text));
+            _ => {
+                self.errors.push(
+                    node.wrong_value("Expected remote leafnode url to be an array or string"),
+                );
                 return Vec::new();
             }
         };
@@ -245,38 +222,22 @@ const ACCOUNT_KEY_NEEDED: &str = "operator mode requires account nkeys in remote
                                   should be a 56 character public key, starting with the letter 'A'";
 
 impl RemoteSettings {
-    /// The field for a boolean key.
-    fn flag(&mut self, name: &str) -> Option<&mut bool> {
-        Some(match name {
-            "no_randomize" | "dont_randomize" => &mut self.no_randomize,
-            "request_isolation" => &mut self.requests_isolation,
-            "isolate_leafnode_interest" | "isolate" => &mut self.is_isolated,
-            "hub" => &mut self.is_hub,
-            "disabled" => &mut self.is_disabled,
-            "ws_compression" | "ws_compress" | "websocket_compression" | "websocket_compress" => {
-                &mut self.ws_compression
-            }
-            "ws_no_masking" | "websocket_no_masking" => &mut self.ws_no_masking,
-            "ignore_discovered_servers" => &mut self.ignores_discovered,
-            _ => return None,
-        })
-    }
-
     /// Validates the remote. Errors start with its position.
     fn validate(self, parent: &ParentSettings, options: &Options) -> Result<LeafRemote, String> {
-        let at = self.position.clone();
-        let account = self.account.filter(|name| !name.is_empty());
-        let account = account.unwrap_or_else(|| GLOBAL_ACCOUNT.into());
-        let problem = if self.urls.is_empty() {
+        let (at, remote) = (self.position, self.remote);
+        let account =
+            if remote.account.is_empty() { GLOBAL_ACCOUNT } else { &remote.account }.to_owned();
+        let problem = if remote.urls.is_empty() {
             Some("a remote needs a url".to_owned())
-        } else if self.urls.iter().any(|url| url.is_websocket() != self.urls[0].is_websocket()) {
-            let urls: Vec<_> = self.urls.iter().map(|url| quote(&url.to_string())).collect();
+        } else if remote.urls.iter().any(|url| url.is_websocket() != remote.urls[0].is_websocket())
+        {
+            let urls: Vec<_> = remote.urls.iter().map(|url| quote(&url.to_string())).collect();
             Some(format!(
                 "remote leaf node configuration cannot have a mix of websocket and non-websocket urls: [{}]",
                 urls.join(" ")
             ))
-        } else if self.proxy.is_some()
-            && let Some(problem) = proxy::problem_with(&self.urls, self.tls.is_some())
+        } else if remote.proxy.is_some()
+            && let Some(problem) = proxy::problem_with(&remote.urls, remote.tls.is_some())
         {
             Some(problem)
         } else if options.operator.is_some() {
@@ -289,31 +250,20 @@ impl RemoteSettings {
         } else {
             None
         };
-        let compression = self.compression.validate(Compression::of(Mode::Auto));
+        let compression = self.compression.validate(remote.compression);
         let compression = compression.map_err(|text| format!("{at}: {text}"))?;
         match problem {
             Some(text) => Err(format!("{at}: {text}")),
             None => Ok(LeafRemote {
                 compression,
-                is_hub: self.is_hub,
-                ws_compression: self.ws_compression,
-                ws_no_masking: self.ws_no_masking,
-                urls: self.urls,
                 account,
-                no_randomize: self.no_randomize,
-                key: self.key,
-                deny_imports: self.deny_imports,
-                deny_exports: self.deny_exports,
-                tls: self.tls,
-                proxy: self.proxy,
-                requests_isolation: self.requests_isolation,
-                is_isolated: self.is_isolated || parent.are_isolated,
-                ignores_discovered: self.ignores_discovered,
+                is_isolated: remote.is_isolated || parent.are_isolated,
                 first_info_timeout: positive(self.first_info_timeout).unwrap_or(FIRST_INFO_DEFAULT),
                 dial_timeout: positive(self.dial_timeout)
                     .or_else(|| positive(parent.dial_timeout))
                     .unwrap_or(DIAL_TIMEOUT_DEFAULT),
                 reconnect: positive(parent.reconnect).unwrap_or(RECONNECT_DEFAULT),
+                ..remote
             }),
         }
     }

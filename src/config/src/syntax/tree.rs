@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use data_encoding::HEXLOWER;
 use jiff::civil::DateTime;
-use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{self, Deserializer, IntoDeserializer, Visitor};
 use sha2::{Digest as _, Sha256};
 
 use crate::redact::redact;
@@ -131,6 +132,11 @@ impl Node {
         }
     }
 
+    /// The items of a list. Any other value stands for a list of one.
+    pub(crate) fn items(&self) -> &[Self] {
+        if let Value::Array(items) = &self.value { items } else { std::slice::from_ref(self) }
+    }
+
     /// An error at this node's position.
     pub(crate) fn error(&self, text: impl Into<String>) -> ConfigError {
         ConfigError { position: Some(self.position.clone()), text: text.into() }
@@ -139,6 +145,16 @@ impl Node {
     /// A warning at this node's position that nats-server does not have.
     pub(crate) fn warning(&self, text: &str) -> ConfigError {
         self.error(format!("warning: {text}"))
+    }
+
+    /// An error that names the kind of the value, after what was `expected`.
+    pub(crate) fn wrong_kind(&self, expected: &str) -> ConfigError {
+        self.error(format!("{expected}, got {}", self.value.kind()))
+    }
+
+    /// An error that shows the value, after what was `expected`.
+    pub(crate) fn wrong_value(&self, expected: &str) -> ConfigError {
+        self.error(format!("{expected}, got {}", self.value))
     }
 
     /// The error for a value of the wrong type, with a remedy if there is an obvious one.
@@ -242,6 +258,11 @@ impl ConfigError {
         Self { position: None, text: text.into() }
     }
 
+    /// The message for an error of the block at `position`.
+    pub(crate) fn describe(position: Option<Position>, text: String) -> String {
+        Self { position, text }.to_string()
+    }
+
     /// Uses the position of `node`, unless the error already has a position.
     pub(crate) fn or_at(mut self, node: &Node) -> Self {
         self.position.get_or_insert_with(|| node.position.clone());
@@ -263,19 +284,6 @@ impl std::error::Error for ConfigError {}
 impl de::Error for ConfigError {
     fn custom<T: fmt::Display>(text: T) -> Self {
         Self { position: None, text: text.to_string() }
-    }
-
-    fn invalid_type(found: Unexpected<'_>, expected: &dyn de::Expected) -> Self {
-        let found = match found {
-            Unexpected::Bool(_) => ValueKind::Boolean,
-            Unexpected::Signed(_) | Unexpected::Unsigned(_) => ValueKind::Number,
-            Unexpected::Float(_) => ValueKind::Decimal,
-            Unexpected::Str(_) => ValueKind::String,
-            Unexpected::Seq => ValueKind::List,
-            Unexpected::Map => ValueKind::Block,
-            other => return Self::custom(format!("expected {expected}, got {other}")),
-        };
-        Self::custom(format!("expected {expected}, got {found}"))
     }
 }
 
@@ -301,9 +309,10 @@ impl<'de> Deserializer<'de> for &'de Node {
             Value::Float(number) => visitor.visit_f64(*number),
             Value::Bool(boolean) => visitor.visit_bool(*boolean),
             Value::Date(date) => visitor.visit_string(date.to_string()),
-            Value::Array(items) => visitor.visit_seq(Items(items.iter())),
+            Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.iter())),
             Value::Map(map) => {
-                visitor.visit_map(Entries { entries: in_file_order(map).into_iter(), value: None })
+                let entries = in_file_order(map).into_iter();
+                visitor.visit_map(MapDeserializer::new(entries.map(|(key, node)| (&**key, node))))
             }
         }
         .map_err(|e: ConfigError| e.or_at(self))
@@ -335,61 +344,17 @@ impl<'de> Deserializer<'de> for &'de Node {
         }
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConfigError> {
-        visitor.visit_some(self)
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        _name: &'static str,
-        visitor: V,
-    ) -> Result<V::Value, ConfigError> {
-        visitor.visit_newtype_struct(self)
-    }
-
     serde::forward_to_deserialize_any! {
-        bytes byte_buf unit unit_struct tuple tuple_struct struct enum identifier ignored_any
+        bytes byte_buf option unit unit_struct newtype_struct tuple tuple_struct struct enum
+        identifier ignored_any
     }
 }
 
-struct Items<'de>(std::slice::Iter<'de, Node>);
+impl<'de> IntoDeserializer<'de, ConfigError> for &'de Node {
+    type Deserializer = Self;
 
-impl<'de> SeqAccess<'de> for Items<'de> {
-    type Error = ConfigError;
-
-    fn next_element_seed<T: DeserializeSeed<'de>>(
-        &mut self,
-        seed: T,
-    ) -> Result<Option<T::Value>, ConfigError> {
-        self.0.next().map(|node| seed.deserialize(node)).transpose()
-    }
-}
-
-struct Entries<'de> {
-    entries: std::vec::IntoIter<(&'de String, &'de Node)>,
-    value: Option<&'de Node>,
-}
-
-impl<'de> MapAccess<'de> for Entries<'de> {
-    type Error = ConfigError;
-
-    fn next_key_seed<K: DeserializeSeed<'de>>(
-        &mut self,
-        seed: K,
-    ) -> Result<Option<K::Value>, ConfigError> {
-        let Some((key, value)) = self.entries.next() else { return Ok(None) };
-        self.value = Some(value);
-        seed.deserialize(de::value::BorrowedStrDeserializer::new(key)).map(Some)
-    }
-
-    fn next_value_seed<S: DeserializeSeed<'de>>(
-        &mut self,
-        seed: S,
-    ) -> Result<S::Value, ConfigError> {
-        match self.value.take() {
-            Some(node) => seed.deserialize(node),
-            None => Err(de::Error::custom("a value was requested before its key")),
-        }
+    fn into_deserializer(self) -> Self {
+        self
     }
 }
 
