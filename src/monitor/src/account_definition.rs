@@ -6,12 +6,13 @@ use ringmesh_auth::account::imports::LatencyTracking;
 use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
 use ringmesh_auth::jwt::{self, Revocations};
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::json::is_default;
 use ringmesh_config::{AccountOptions, ShareKind};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::Source;
-use super::format::{is_false, time_of_seconds};
+use super::format::time_of_seconds;
 
 /// Mappings, exports, imports and claims, under nats-server's names.
 #[derive(Debug, Serialize)]
@@ -20,7 +21,7 @@ pub(super) struct Definition {
     /// Whether the exporters of all the account's imports are known.
     complete: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    mappings: BTreeMap<String, Vec<Destination>>,
+    mappings: BTreeMap<String, Vec<WeightedDestination>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     exports: Vec<Export>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -49,9 +50,8 @@ impl Definition {
         // validity period.
         let expired = options.problem.is_some() && claims.is_some();
         let issue = |description| Issue { description, blocking: !expired, time_check: expired };
-        let mapping = |mapping: &Mapping| {
-            (mapping.source().into(), mapping.destinations().map(Into::into).collect())
-        };
+        let mapping =
+            |mapping: &Mapping| (mapping.source().into(), mapping.destinations().collect());
         Self {
             expired,
             complete: options
@@ -81,24 +81,10 @@ struct Issue {
 }
 
 #[derive(Debug, Serialize)]
-struct Destination {
-    subject: String,
-    weight: u8,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    cluster: String,
-}
-
-impl From<WeightedDestination> for Destination {
-    fn from(WeightedDestination { subject, weight, cluster }: WeightedDestination) -> Self {
-        Self { subject, weight, cluster }
-    }
-}
-
-#[derive(Debug, Serialize)]
 struct Export {
     subject: String,
     r#type: &'static str,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     token_req: bool,
     #[serde(skip_serializing_if = "str::is_empty")]
     response_type: &'static str,

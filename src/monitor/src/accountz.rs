@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use ringmesh_auth::account::{Account, Accounts, Status};
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{AccountReport, METRICS_ACCOUNTS_MAX, ReportRequest, ShardReport};
 use serde::{Deserialize, Serialize};
 
 use super::Source;
 use super::account_definition::Definition;
 use super::account_stats::AccountStats;
-use super::format::{is_false, time};
+use super::format::time;
 use super::query::Query;
 use super::subsz::{Stats, of_account};
 
@@ -163,7 +164,7 @@ pub(super) struct Accountz {
 struct AccountDetail {
     account_name: String,
     update_time: String,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     is_system: bool,
     #[serde(flatten)]
     definition: Definition,

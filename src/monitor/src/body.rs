@@ -136,6 +136,19 @@ impl Params {
         }
     }
 
+    /// Whether the response scans the shards' tables. Only a few such requests run at once.
+    const fn scans(&self) -> bool {
+        match self {
+            Self::Connz(_) | Self::Subsz(_) | Self::Leafz(_) => true,
+            Self::Accountz(_) | Self::Accstatz(_) => true,
+            Self::Routez(params) => params.scans(),
+            Self::Gatewayz(params) => params.scans(),
+            Self::Servicez { members } => *members,
+            Self::Varz | Self::Raftz(_) | Self::Jsz(_) | Self::Healthz(_) => false,
+            Self::Latencyz { .. } | Self::Slowz => false,
+        }
+    }
+
     /// Parses JSON options.
     ///
     /// # Errors
@@ -264,36 +277,16 @@ impl Monitor {
     /// Collects and renders the response.
     pub(super) async fn dispatch<F: Renderer>(&self, params: Params, renderer: F) -> F::Output {
         let source = &*self.source;
+        let _permit = if params.scans() { Some(self.scans.acquire().await) } else { None };
         match params {
             Params::Varz => self.varz(renderer).await,
-            Params::Connz(params) => {
-                let _permit = self.scans.acquire().await;
-                renderer.render(&connz::connz(source, params).await)
-            }
-            Params::Subsz(params) => {
-                let _permit = self.scans.acquire().await;
-                renderer.render(&subsz::subsz(source, &params).await)
-            }
-            Params::Routez(params) => {
-                let _permit = if params.scans() { Some(self.scans.acquire().await) } else { None };
-                renderer.render(&routez::routez(source, &params).await)
-            }
-            Params::Accountz(params) => {
-                let _permit = self.scans.acquire().await;
-                renderer.render(&accountz::accountz(source, &params).await)
-            }
-            Params::Accstatz(params) => {
-                let _permit = self.scans.acquire().await;
-                renderer.render(&accountz::accstatz(source, &params).await)
-            }
-            Params::Gatewayz(params) => {
-                let _permit = if params.scans() { Some(self.scans.acquire().await) } else { None };
-                renderer.render(&gatewayz::gatewayz(source, &params).await)
-            }
-            Params::Leafz(params) => {
-                let _permit = self.scans.acquire().await;
-                renderer.render(&leafz::leafz(source, &params).await)
-            }
+            Params::Connz(params) => renderer.render(&connz::connz(source, params).await),
+            Params::Subsz(params) => renderer.render(&subsz::subsz(source, &params).await),
+            Params::Routez(params) => renderer.render(&routez::routez(source, &params).await),
+            Params::Accountz(params) => renderer.render(&accountz::accountz(source, &params).await),
+            Params::Accstatz(params) => renderer.render(&accountz::accstatz(source, &params).await),
+            Params::Gatewayz(params) => renderer.render(&gatewayz::gatewayz(source, &params).await),
+            Params::Leafz(params) => renderer.render(&leafz::leafz(source, &params).await),
             Params::Raftz(params) => renderer.render(&raftz::raftz(source, params).await),
             Params::Jsz(params) => renderer.render(&jsz::jsz(source, params).await),
             Params::Healthz(params) => renderer.render(&self.health(&params).await),
@@ -301,7 +294,6 @@ impl Monitor {
                 renderer.render(&latencyz::latencyz(source, buckets).await)
             }
             Params::Servicez { members } => {
-                let _permit = if members { Some(self.scans.acquire().await) } else { None };
                 renderer.render(&servicez::servicez(source, members).await)
             }
             Params::Slowz => renderer.render(&slowz::slowz(source).await),

@@ -9,13 +9,14 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmesh_auth::is_public_user_key;
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{CertificateReport, ConnectionReport, SubscriptionReport};
 use ringmesh_base::subject::overlap;
 use ringmesh_ring::{Clocks, Time};
 use serde::de::{IntoDeserializer, value};
 use serde::{Deserialize, Serialize};
 
-use super::format::{duration, is_zero, time, uptime};
+use super::format::{duration, time, uptime};
 use super::query::{Query, Subs};
 use super::subsz::SubscriptionDetail;
 use super::timing::TimingFields;
@@ -447,7 +448,7 @@ struct Connection {
     ip: String,
     port: u16,
     /// The peer is connected through a Unix socket (Ringmesh only).
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     unix_socket: bool,
     start: String,
     last_activity: String,
@@ -464,7 +465,7 @@ struct Connection {
     out_msgs: u64,
     in_bytes: u64,
     out_bytes: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     stalls: u64,
     /// How long the connection has waited for its rate limit (Ringmesh only).
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -481,8 +482,8 @@ struct Connection {
     #[serde(skip_serializing_if = "str::is_empty")]
     tls_cipher_suite: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    tls_peer_certs: Vec<PeerCertificate>,
-    #[serde(skip_serializing_if = "super::format::is_false")]
+    tls_peer_certs: Vec<CertificateReport>,
+    #[serde(skip_serializing_if = "is_default")]
     tls_first: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     authorized_user: String,
@@ -548,11 +549,7 @@ impl Connection {
             mqtt_client: report.mqtt_client,
             tls_version: tls.version,
             tls_cipher_suite: tls.cipher_suite,
-            tls_peer_certs: if params.auth {
-                tls.certificates.into_iter().map(PeerCertificate::from).collect()
-            } else {
-                Vec::new()
-            },
+            tls_peer_certs: if params.auth { tls.certificates } else { Vec::new() },
             authorized_user: auth_fields.authorized_user,
             account: auth_fields.account,
             subscriptions_list: lists.subjects,
@@ -562,21 +559,6 @@ impl Connection {
             tags: if params.auth { report.tags } else { Vec::new() },
             tls_first: report.is_tls_first,
         }
-    }
-}
-
-/// A certificate presented by a client.
-#[derive(Debug, Serialize)]
-struct PeerCertificate {
-    subject: String,
-    spki_sha256: String,
-    cert_sha256: String,
-}
-
-impl From<CertificateReport> for PeerCertificate {
-    fn from(report: CertificateReport) -> Self {
-        let CertificateReport { subject, spki_sha256, cert_sha256 } = report;
-        Self { subject, spki_sha256, cert_sha256 }
     }
 }
 

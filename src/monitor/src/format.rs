@@ -156,7 +156,8 @@ impl serde_json::ser::Formatter for Indented {
 }
 
 /// A time as RFC 3339 in UTC, with as many fractional digits as it needs.
-pub(super) fn time(time: WallTime) -> String {
+#[must_use]
+pub fn time(time: WallTime) -> String {
     let nanos = i128::from(time.unix_nanos());
     Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
 }
@@ -195,11 +196,6 @@ impl Float {
     pub(super) fn rounded(self) -> Self {
         Self((self.0 * 1000.0).round() / 1000.0)
     }
-
-    /// For `skip_serializing_if`.
-    pub(super) fn is_zero(&self) -> bool {
-        self.0 == 0.0
-    }
 }
 
 impl Serialize for Float {
@@ -224,18 +220,6 @@ pub(super) fn ratio(part: u64, whole: u64) -> Float {
 /// A duration in nanoseconds, as configuration values are reported.
 pub(super) fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// For `skip_serializing_if`.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-pub(super) const fn is_zero(value: &u64) -> bool {
-    *value == 0
-}
-
-/// For `skip_serializing_if`.
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-pub(super) const fn is_false(value: &bool) -> bool {
-    !*value
 }
 
 #[cfg(test)]

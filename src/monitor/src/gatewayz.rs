@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringmesh_auth::account::GLOBAL;
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{
     AccountInterest, ConnectionReport, GatewayReport, ReportRequest, SubscriptionReport,
 };
 use ringmesh_ring::Clocks;
 use serde::{Deserialize, Serialize};
 
-use super::format::{duration, is_zero, time, uptime};
+use super::format::{duration, time, uptime};
 use super::query::{Query, Subs};
 use super::routez::{Lists, lists};
 use super::suspected::Suspected;
@@ -116,7 +117,7 @@ pub(super) struct Gatewayz {
     name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     host: String,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     port: u64,
     outbound_gateways: BTreeMap<String, Gateway>,
     inbound_gateways: BTreeMap<String, Vec<Gateway>>,

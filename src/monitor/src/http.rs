@@ -162,6 +162,7 @@ impl Monitor {
                 Ok::<_, Infallible>(response)
             }
         });
+        let (reader, writer) = tokio::io::split(stream);
         let mut connection = pin!(
             http1::Builder::new()
                 .timer(TokioTimer::new())
@@ -170,7 +171,10 @@ impl Monitor {
                 .title_case_headers(true)
                 // `Lenient` escapes characters such as the `>` in `?test=foo.>`, which hyper
                 // rejects.
-                .serve_connection(TokioIo::new(Lenient::new(stream)), service)
+                .serve_connection(
+                    TokioIo::new(tokio::io::join(Lenient::new(reader), writer)),
+                    service
+                )
         );
         loop {
             // A connection whose state does not change for a whole `read_timeout` is closed.

@@ -1,13 +1,14 @@
 //! `/jsz`: JetStream statistics.
 
 use ringmesh_auth::account::Accounts;
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{
     JetStreamAccount, JetStreamReport, JetStreamRequest, ReportRequest, ShardReport,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::format::{is_false, is_zero, time};
+use super::format::time;
 use super::query::Query;
 use super::{Refused, Source, list_limit};
 
@@ -169,7 +170,7 @@ pub(super) struct Jsz {
     stats: Stats,
     server_id: String,
     now: String,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     disabled: bool,
     config: Config,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -177,7 +178,7 @@ pub(super) struct Jsz {
     #[serde(skip_serializing_if = "Option::is_none")]
     format: Option<Format>,
     streams: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     streams_leader: u64,
     consumers: u64,
     messages: u64,
@@ -312,13 +313,13 @@ struct Config {
     #[serde(skip_serializing_if = "String::is_empty")]
     store_dir: String,
     /// Whether `sync_interval` is `always`.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     sync_always: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     domain: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     unique_tag: String,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     strict: bool,
 }
 
@@ -338,11 +339,11 @@ impl Config {
 
 #[derive(Debug, Serialize)]
 struct Limits {
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_request_batch: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_ack_pending: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_ha_assets: u64,
     default_max_consumers: u64,
 }

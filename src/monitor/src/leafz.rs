@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{ConnectionKind, ConnectionReport, ReportRequest};
 use serde::{Deserialize, Serialize};
 
-use super::format::{duration, is_false, time};
+use super::format::{duration, time};
 use super::query::Query;
 use super::suspected::Suspected;
 use super::timing::{LinkOrder, TimingFields};
@@ -88,7 +89,7 @@ struct Leaf {
     id: u64,
     name: String,
     is_spoke: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     is_isolated: bool,
     account: String,
     ip: String,
@@ -102,10 +103,10 @@ struct Leaf {
     #[serde(skip_serializing_if = "Option::is_none")]
     subscriptions_list: Option<Vec<String>>,
     compression: &'static str,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     websocket: bool,
     /// The peer is connected through a Unix socket (Ringmesh only).
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     unix_socket: bool,
     /// `connected` or `suspected` (Ringmesh only).
     state: &'static str,

@@ -78,10 +78,12 @@ use rustls::pki_types::CertificateDer;
 
 pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};
+pub use format::time;
 pub use http::{Monitor, MonitorLimits};
 pub use jsz::jetstream_statsz;
 pub use mesh::{Member, MemberState, MeshView, RouteRules};
 pub use process::{ProcessMeter, cores, resident_bytes};
+pub use varz::KindCounts;
 
 /// The monitor's interface to the server.
 pub trait Source: 'static {

@@ -56,10 +56,7 @@ impl Params {
 
 /// Builds the response.
 pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
-    let request =
-        ReportRequest { routes: true, probe_routes: params.ping, ..ReportRequest::default() };
-    let shards = source.reports(request).await;
-    let mut reports: Vec<_> = shards.into_iter().flat_map(|report| report.routes).collect();
+    let mut reports = routes(source, params.ping).await;
     reports.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
     params.sort.sort(&mut reports, |report| report.timing.lag);
     let subs = Subs::new(params.subscriptions, params.subscriptions_detail);

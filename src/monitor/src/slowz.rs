@@ -65,7 +65,7 @@ struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     shed_msgs: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    waits_for: Option<WaitsFor>,
+    waits_for: Option<Awaited>,
     cid: u64,
     kind: &'static str,
     ip: IpAddr,
@@ -79,7 +79,7 @@ struct Entry {
     pending_bytes: usize,
     lag_us: u64,
     /// The subjects of the messages that were waiting for the recipient.
-    subjects: Vec<Subject>,
+    subjects: Vec<PendingSubject>,
     /// What the kernel's TCP statistics blame: `receiver`, `network` or `unknown`.
     cause: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -95,7 +95,7 @@ impl Entry {
             IncidentKind::SlowConsumer(reason) => ("slow_consumer", Some(reason.as_str()), None),
             IncidentKind::Shed(messages) => ("shed", None, Some(messages)),
             IncidentKind::Held(ref awaited) => {
-                waits_for = Some(WaitsFor::new(awaited));
+                waits_for = Some(Awaited::clone(awaited));
                 ("held", None, None)
             }
         };
@@ -114,7 +114,7 @@ impl Entry {
             account: incident.account.clone(),
             pending_bytes: incident.pending_bytes,
             lag_us: micros(incident.lag),
-            subjects: incident.subjects.iter().cloned().map(Subject::new).collect(),
+            subjects: incident.subjects.clone(),
             cause: match incident.tcp.and_then(|tcp| tcp.bottleneck()) {
                 Some(Bottleneck::Receiver) => "receiver",
                 Some(Bottleneck::Network) => "network",
@@ -122,35 +122,6 @@ impl Entry {
             },
             tcp: incident.tcp.as_ref().map(Tcp::new),
         }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct WaitsFor {
-    kind: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cid: Option<u64>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    name: String,
-}
-
-impl WaitsFor {
-    fn new(Awaited { kind, cid, name }: &Awaited) -> Self {
-        Self { kind, cid: *cid, name: name.clone() }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct Subject {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    account: Option<String>,
-    subject: String,
-    pending_bytes: usize,
-}
-
-impl Subject {
-    fn new(PendingSubject { account, subject, bytes }: PendingSubject) -> Self {
-        Self { account, subject, pending_bytes: bytes }
     }
 }
 

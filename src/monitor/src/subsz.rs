@@ -1,11 +1,12 @@
 //! `/subsz`: the subscription table.
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{ReportRequest, ShardReport, SublistStats, SubscriptionReport};
 use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 
-use super::format::{Float, is_zero, ratio, time};
+use super::format::{Float, ratio, time};
 use super::query::Query;
 use super::{LIST_DEFAULT, Source, gather, list_limit};
 
@@ -225,7 +226,7 @@ pub(super) struct SubscriptionDetail {
     qgroup: String,
     sid: String,
     msgs: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max: u64,
     cid: u64,
 }

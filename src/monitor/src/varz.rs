@@ -9,15 +9,13 @@ use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::json::is_default;
 use ringmesh_base::report::{OcspCacheReport, ServerDetails, ShardReport};
 use ringmesh_base::stats::Counters;
-use ringmesh_config::{
-    LeafRemote, Options, RouteUrl, TLS_TIMEOUT_DEFAULT, TlsOptions, WriteTimeout,
-};
+use ringmesh_config::{LeafRemote, Options, RouteUrl, TLS_TIMEOUT_DEFAULT, TlsOptions};
 use ringmesh_proto::info::{COMPATIBLE_VERSION, LANGUAGE, OWN_VERSION};
 use ringmesh_ring::Clocks;
 use serde::Serialize;
 
 use super::RequestCounts;
-use super::format::{Float, is_false, is_zero, nanos, time, time_of_seconds, uptime};
+use super::format::{Float, nanos, time, time_of_seconds, uptime};
 use super::jsz::Summary;
 
 /// Resource usage of the process.
@@ -59,12 +57,12 @@ pub(super) struct Varz<'a> {
     trusted_operators_jwt: &'a [String],
     #[serde(skip_serializing_if = "Vec::is_empty")]
     trusted_operators_claim: Vec<serde_json::Value>,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     pinned_account_fails: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     ocsp_peer_cache: Option<OcspCache>,
-    slow_consumer_stats: ByKind,
-    stale_connection_stats: ByKind,
+    slow_consumer_stats: KindCounts,
+    stale_connection_stats: KindCounts,
     registered_buffers: RegisteredBuffers,
     disk_io_wait_stats: DiskWaits,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -75,17 +73,17 @@ pub(super) struct Varz<'a> {
 #[derive(Debug, Serialize)]
 struct OcspCache {
     cache_type: &'static str,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     cache_hits: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     cache_misses: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     cached_responses: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     cached_revoked_responses: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     cached_good_responses: u64,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     cached_unknown_responses: u64,
 }
 
@@ -162,20 +160,20 @@ struct Settings<'a> {
     io_reason: &'a str,
     host: &'a str,
     port: u16,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     auth_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_required: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_verify: bool,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_ocsp_peer_verify: bool,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     connect_urls: &'a [String],
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     ws_connect_urls: &'a [String],
     max_connections: u32,
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     max_subscriptions: u64,
     ping_interval: u64,
     ping_max: u32,
@@ -245,7 +243,7 @@ struct Gateway<'a> {
 #[derive(Debug, PartialEq, Serialize)]
 struct RemoteGateway<'a> {
     name: &'a str,
-    #[serde(skip_serializing_if = "Float::is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_timeout: Float,
     urls: Vec<String>,
 }
@@ -317,13 +315,13 @@ impl<'a> Leaf<'a> {
 /// A leaf node remote.
 #[derive(Debug, PartialEq, Serialize)]
 struct Remote<'a> {
-    #[serde(skip_serializing_if = "Float::is_zero")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_timeout: Float,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     deny: BTreeMap<&'static str, &'a [String]>,
     local_account: &'a str,
     urls: Vec<String>,
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     tls_ocsp_peer_verify: bool,
 }
 
@@ -441,13 +439,37 @@ impl<'a> Mqtt<'a> {
     }
 }
 
-/// A count for each kind of connection.
-#[derive(Debug, Serialize)]
-struct ByKind {
+/// A number of connections, by their kind.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub struct KindCounts {
     clients: u64,
     routes: u64,
     gateways: u64,
     leafs: u64,
+}
+
+impl KindCounts {
+    /// The connections that were closed as slow consumers.
+    #[must_use]
+    pub const fn slow_consumers(counters: &Counters) -> Self {
+        Self {
+            clients: counters.slow_consumers_clients,
+            routes: counters.slow_consumers_routes,
+            gateways: counters.slow_consumers_gateways,
+            leafs: counters.slow_consumers_leafs,
+        }
+    }
+
+    /// The connections that were closed as stale.
+    #[must_use]
+    pub const fn stale(counters: &Counters) -> Self {
+        Self {
+            clients: counters.stale_clients,
+            routes: counters.stale_routes,
+            gateways: counters.stale_gateways,
+            leafs: counters.stale_leafs,
+        }
+    }
 }
 
 /// Disk I/O wait statistics. Always zero; reported for compatibility.
@@ -496,8 +518,8 @@ impl<'a> Varz<'a> {
                 .collect(),
             pinned_account_fails: counters.pinned_account_fails,
             ocsp_peer_cache: ocsp_cache.map(OcspCache::new),
-            slow_consumer_stats: slow_consumers_by_kind(&counters),
-            stale_connection_stats: stale_by_kind(&counters),
+            slow_consumer_stats: KindCounts::slow_consumers(&counters),
+            stale_connection_stats: KindCounts::stale(&counters),
             registered_buffers: RegisteredBuffers::new(&counters, reports),
             disk_io_wait_stats: DiskWaits::default(),
             tls_cert_not_after: info.not_after.clients.map(time_of_seconds),
@@ -574,10 +596,7 @@ impl<'a> Cluster<'a> {
             tls_verify: tls.is_some(),
             pool_size: Some(cluster.pool_size.map_or(-1, i64::from)).filter(|size| *size != 0),
             write_deadline: if is_overridden { nanos(cluster.write_deadline) } else { 0 },
-            write_timeout: match cluster.write_timeout {
-                WriteTimeout::Default => String::new(),
-                given @ (WriteTimeout::Close | WriteTimeout::Retry) => given.to_string(),
-            },
+            write_timeout: cluster.write_timeout.to_string(),
             tls_cert_not_after: info.not_after.routes.map(time_of_seconds),
         }
     }
@@ -633,22 +652,4 @@ fn merged(reports: &[ShardReport]) -> Counters {
     let mut sum = Counters::default();
     reports.iter().for_each(|report| sum.merge(&report.counters));
     sum
-}
-
-const fn slow_consumers_by_kind(counters: &Counters) -> ByKind {
-    ByKind {
-        clients: counters.slow_consumers_clients,
-        routes: counters.slow_consumers_routes,
-        gateways: counters.slow_consumers_gateways,
-        leafs: counters.slow_consumers_leafs,
-    }
-}
-
-const fn stale_by_kind(counters: &Counters) -> ByKind {
-    ByKind {
-        clients: counters.stale_clients,
-        routes: counters.stale_routes,
-        gateways: counters.stale_gateways,
-        leafs: counters.stale_leafs,
-    }
 }

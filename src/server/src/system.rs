@@ -23,7 +23,7 @@ use ringmesh_base::report::{
 };
 use ringmesh_base::system::{ClientCommand, Scope};
 use ringmesh_config::Options;
-use ringmesh_monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
+use ringmesh_monitor::{ProcessMeter, Source, Traffic, cores, jetstream_statsz, resident_bytes};
 use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_routing::mailbox::BarrierGuard;
 use ringmesh_routing::router::InternalId;
@@ -377,21 +377,17 @@ fn gateway_traffic(reports: &[ShardReport]) -> Vec<GatewayTraffic> {
     let traffic = |out: &GatewayReport| {
         let inbound =
             all().filter(|gateway| !gateway.is_outbound && gateway.cluster == out.cluster);
-        inbound.fold(
-            GatewayTraffic {
-                gwid: out.connection.cid,
-                name: out.cluster.clone(),
-                out_msgs: out.connection.out_msgs,
-                out_bytes: out.connection.out_bytes,
-                ..GatewayTraffic::default()
-            },
-            |sum, inbound| GatewayTraffic {
-                in_msgs: sum.in_msgs + inbound.connection.in_msgs,
-                in_bytes: sum.in_bytes + inbound.connection.in_bytes,
-                inbound: sum.inbound + 1,
-                ..sum
-            },
-        )
+        let received = Traffic {
+            msgs: inbound.clone().map(|gateway| gateway.connection.in_msgs).sum(),
+            bytes: inbound.clone().map(|gateway| gateway.connection.in_bytes).sum(),
+        };
+        GatewayTraffic {
+            gwid: out.connection.cid,
+            name: out.cluster.clone(),
+            sent: Traffic { msgs: out.connection.out_msgs, bytes: out.connection.out_bytes },
+            received,
+            inbound_connections: inbound.count(),
+        }
     };
     all().filter(|gateway| gateway.is_outbound).map(traffic).collect()
 }
@@ -401,10 +397,8 @@ fn traffic(route: &RouteReport) -> RouteTraffic {
     RouteTraffic {
         rid: route.rid,
         name: route.remote_name.clone(),
-        out_msgs: route.out_msgs,
-        out_bytes: route.out_bytes,
-        in_msgs: route.in_msgs,
-        in_bytes: route.in_bytes,
-        pending_bytes: route.pending_bytes,
+        sent: Traffic { msgs: route.out_msgs, bytes: route.out_bytes },
+        received: Traffic { msgs: route.in_msgs, bytes: route.in_bytes },
+        pending: route.pending_bytes,
     }
 }

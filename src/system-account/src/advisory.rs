@@ -6,11 +6,11 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use ringmesh_base::report::{ConnectionKind, ConnectionReport};
 use ringmesh_base::system::{CertificateSummary, OcspEvent, OcspFinding};
-use ringmesh_monitor::Traffic;
+use ringmesh_monitor::{Traffic, time};
 use ringmesh_ring::Clocks;
 use serde::Serialize;
 
-use super::server_info::{ServerInfo, time};
+use super::server_info::ServerInfo;
 
 /// A client has logged in.
 #[derive(Debug, Serialize)]

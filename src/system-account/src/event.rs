@@ -14,9 +14,10 @@ use ringmesh_base::memory::Bound;
 use ringmesh_base::report::{AccountReport, MessageTrace};
 use ringmesh_base::stats::Counters;
 use ringmesh_base::system::{ClientCommand, ClientEvent, OcspEvent, ResolverLink, Scope};
-use ringmesh_monitor::{Body, Refused};
+use ringmesh_monitor::{Body, Refused, Traffic};
 use ringmesh_ring::WallTime;
 use ringmesh_routing::router::Delivered;
+use serde::Serialize;
 use serde_json::Value;
 
 /// Server metadata included in system events.
@@ -275,39 +276,31 @@ pub struct Statistics {
 }
 
 /// The traffic with another cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct GatewayTraffic {
     /// The id of the outbound connection.
     pub gwid: u64,
     /// The cluster's name.
     pub name: String,
-    /// Messages sent.
-    pub out_msgs: u64,
-    /// Bytes sent.
-    pub out_bytes: u64,
-    /// Messages received.
-    pub in_msgs: u64,
-    /// Bytes received.
-    pub in_bytes: u64,
+    /// What this server has sent.
+    pub sent: Traffic,
+    /// What it has received.
+    pub received: Traffic,
     /// The number of inbound connections.
-    pub inbound: usize,
+    pub inbound_connections: usize,
 }
 
 /// The traffic on a connection to another server.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct RouteTraffic {
     /// The route id.
     pub rid: u64,
     /// The other server's name.
     pub name: String,
-    /// Messages sent.
-    pub out_msgs: u64,
-    /// Bytes sent.
-    pub out_bytes: u64,
-    /// Messages received.
-    pub in_msgs: u64,
-    /// Bytes received.
-    pub in_bytes: u64,
+    /// What this server has sent.
+    pub sent: Traffic,
+    /// What it has received.
+    pub received: Traffic,
     /// Pending bytes.
-    pub pending_bytes: u64,
+    pub pending: u64,
 }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use jiff::Timestamp;
-use ringmesh_ring::{Clocks, Time, WallTime};
+use ringmesh_monitor::time;
+use ringmesh_ring::{Clocks, Time};
 use serde::Serialize;
 
 use super::event::ServerMetadata;
@@ -64,10 +64,4 @@ impl Stamper {
             time: time(self.clocks.wall_at(now)),
         }
     }
-}
-
-/// A time as RFC 3339 in UTC, with as many fractional digits as it needs.
-pub(super) fn time(time: WallTime) -> String {
-    let nanos = i128::from(time.unix_nanos());
-    Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
 }

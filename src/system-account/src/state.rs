@@ -29,6 +29,7 @@ use ringmesh_base::system::{
     leaf_connected_subject,
 };
 use ringmesh_monitor::AccountStats;
+use ringmesh_monitor::time;
 use ringmesh_ring::{Clocks, Time};
 
 use super::advisory::{Connected, Disconnected, LeafConnected, OcspFailure};
@@ -40,7 +41,7 @@ use super::queries::{Purpose, Queries, ReplyTo};
 use super::remote_counts::RemoteCounts;
 use super::request::{Content, Envelope, json};
 use super::resolver_sync::{ResolverApi, ResolverSync};
-use super::server_info::{Stamper, time};
+use super::server_info::Stamper;
 use super::statsz::Statsz;
 use super::topic::{self, ClaimsTopic, SCOPE_OF_ACCOUNTS, Topic};
 

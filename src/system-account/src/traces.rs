@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use ringmesh_auth::permissions::Principal;
+use ringmesh_base::json::is_default;
 use ringmesh_base::report::{MessageTrace, Step};
 use ringmesh_proto::headers;
 use ringmesh_ring::Time;
@@ -24,7 +25,7 @@ struct TraceEvent<'a> {
     server: ServerInfo<'a>,
     request: Request,
     /// The number of servers that the message was forwarded to.
-    #[serde(skip_serializing_if = "is_none")]
+    #[serde(skip_serializing_if = "is_default")]
     hops: usize,
     events: &'a [Step],
 }
@@ -34,11 +35,6 @@ struct TraceEvent<'a> {
 struct Request {
     header: BTreeMap<String, Vec<String>>,
     msgsize: u32,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-const fn is_none(count: &usize) -> bool {
-    *count == 0
 }
 
 impl Events {

@@ -30,13 +30,14 @@ struct Destination {
 }
 
 /// A configured destination.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct WeightedDestination {
     /// The destination subject, which may use mapping functions.
     pub subject: String,
     /// The weight in percent.
     pub weight: u8,
     /// The cluster that the destination is scoped to; empty for the default.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
 }
 

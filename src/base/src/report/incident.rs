@@ -33,13 +33,15 @@ pub enum IncidentKind {
 }
 
 /// The owner of the queue for which a publisher waits.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Awaited {
     /// The [kind](Incident::kind) of the connection, or `JetStream`.
     pub kind: &'static str,
     /// The connection id; `None` for JetStream.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cid: Option<u64>,
     /// The name of the client or server, if it has one. For JetStream, the account.
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
 }
 
@@ -74,13 +76,15 @@ pub struct Incident {
 }
 
 /// A subject's share of a connection's pending bytes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize)]
 pub struct PendingSubject {
     /// The account, if the connection carries several.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
     /// The subject, or the MQTT topic.
     pub subject: String,
     /// The estimated number of pending bytes.
+    #[serde(rename = "pending_bytes")]
     pub bytes: usize,
 }
 

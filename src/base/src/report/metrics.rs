@@ -59,7 +59,7 @@ pub struct MetricsPage {
 }
 
 /// Where the replicas of a stream belong, whether or not their servers run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Placement {
     /// The stream's account.
     pub account: String,
@@ -250,15 +250,17 @@ pub struct BlockedLetters {
 }
 
 /// A follower, as its leader sees it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize)]
 pub struct FollowerMetrics {
     /// The name of the follower's server.
     pub name: String,
     /// The number of committed log entries that the follower lacks.
     pub lag: u64,
     /// Whether the follower is a voter that keeps up.
+    #[serde(rename = "current")]
     pub is_current: bool,
     /// Whether the follower has stopped responding.
+    #[serde(rename = "offline")]
     pub is_offline: bool,
 }
 

@@ -594,7 +594,7 @@ pub struct TlsReport {
 }
 
 /// A peer certificate.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct CertificateReport {
     /// The certificate's subject.
     pub subject: String,

@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use std::rc::Rc;
 
+use ringmesh_base::json::is_default;
 use ringmesh_base::recent::Percentiles;
 use ringmesh_base::report::{
     ConsumerDelays, ConsumerMetrics, FollowerMetrics, JetStreamRequest, METRICS_PAGE_WORK,
@@ -105,8 +106,7 @@ pub(super) fn too_large() -> Rc<str> {
 fn clip(value: &mut Value) {
     match value {
         Value::String(text) if text.len() > TEXT_BYTES_MAX => {
-            let end = (0..=TEXT_BYTES_MAX).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
-            text.replace_range(end.., "…");
+            text.replace_range(text.floor_char_boundary(TEXT_BYTES_MAX).., "…");
         }
         Value::Array(items) => {
             items.truncate(LIST_MAX);
@@ -217,15 +217,6 @@ pub(super) async fn pages(
     reports.into_iter().filter_map(|report| report.jetstream_metrics)
 }
 
-#[derive(Serialize)]
-struct CatalogRow {
-    account: String,
-    name: String,
-    replicas: usize,
-    is_durable: bool,
-    servers: Vec<String>,
-}
-
 async fn catalog(source: &dyn Source, question: &Question) -> Answer {
     let mut rows = Vec::new();
     let mut cursor = Some(0);
@@ -233,13 +224,12 @@ async fn catalog(source: &dyn Source, question: &Question) -> Answer {
         let page =
             pages(source, MetricsRequest::Catalog { after }).await.next().unwrap_or_default();
         cursor = page.next;
-        for Placement { account, name, replicas, is_durable, servers } in page.placements {
-            if question.selects(&account, &name) && question.matches(&[&account, &name]) {
-                rows.push(CatalogRow { account, name, replicas, is_durable, servers });
-            }
-        }
+        let is_wanted = |Placement { account, name, .. }: &Placement| {
+            question.selects(account, name) && question.matches(&[account, name])
+        };
+        rows.extend(page.placements.into_iter().filter(is_wanted));
     }
-    let names: fn(&CatalogRow) -> Vec<&str> = |row| {
+    let names: fn(&Placement) -> Vec<&str> = |row| {
         [&row.account, &row.name].into_iter().chain(&row.servers).map(String::as_str).collect()
     };
     table(source.clocks().wall, &rows, names, |_| false)
@@ -255,29 +245,15 @@ struct StreamRow<'a> {
     last_seq: u64,
     consumers: u64,
     /// `None` unless this server leads the stream.
-    followers: Option<Vec<FollowerRow<'a>>>,
+    followers: Option<&'a [FollowerMetrics]>,
     #[serde(skip_serializing_if = "Option::is_none")]
     faults: Option<&'a StreamFaults>,
     #[serde(skip_serializing_if = "Option::is_none")]
     commit_latency: Option<Percentiles>,
 }
 
-#[derive(Serialize)]
-struct FollowerRow<'a> {
-    name: &'a str,
-    lag: u64,
-    current: bool,
-    offline: bool,
-}
-
 impl<'a> StreamRow<'a> {
     fn new(stream: &'a StreamMetrics) -> Self {
-        let follower = |follower: &'a FollowerMetrics| FollowerRow {
-            name: &follower.name,
-            lag: follower.lag,
-            current: follower.is_current,
-            offline: follower.is_offline,
-        };
         Self {
             account: &stream.account,
             name: &stream.name,
@@ -286,14 +262,14 @@ impl<'a> StreamRow<'a> {
             bytes: stream.bytes,
             last_seq: stream.last_seq,
             consumers: stream.consumer_count,
-            followers: stream.led.as_ref().map(|led| led.followers.iter().map(follower).collect()),
+            followers: stream.led.as_ref().map(|led| &led.followers[..]),
             faults: stream.led.as_ref().map(|led| &led.faults).filter(|faults| !faults.is_empty()),
             commit_latency: stream.led.as_ref().and_then(|led| led.commit_latency),
         }
     }
 
     fn names(&self) -> Vec<&str> {
-        let followers = self.followers.iter().flatten().map(|follower| follower.name);
+        let followers = self.followers.into_iter().flatten().map(|follower| &*follower.name);
         let faults = self.faults.into_iter().flat_map(StreamFaults::texts);
         [self.account, self.name].into_iter().chain(followers).chain(faults).collect()
     }
@@ -304,7 +280,7 @@ impl<'a> StreamRow<'a> {
         self.faults.is_none()
             && self.followers.as_ref().is_some_and(|followers| {
                 followers.len() + 1 >= self.replicas
-                    && followers.iter().all(|follower| follower.current && !follower.offline)
+                    && followers.iter().all(|follower| follower.is_current && !follower.is_offline)
             })
     }
 }
@@ -340,7 +316,7 @@ struct ConsumerRow<'a> {
     idle: Option<u64>,
     /// Messages that the consumer has given up on, but could not yet store as dead letters.
     blocked: u64,
-    #[serde(skip_serializing_if = "crate::format::is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     paused: bool,
     #[serde(flatten)]
     delays: ConsumerDelays,
