@@ -84,16 +84,6 @@ pub(super) fn read<T: for<'a> Deserialize<'a> + Default>(options: &Value) -> Res
     T::deserialize(options).map_err(|error| error.to_string())
 }
 
-/// Sets an option, overriding the request's value.
-pub(super) fn set(options: &mut Value, name: &str, value: impl Into<Value>) {
-    if !options.is_object() {
-        *options = Value::Object(serde_json::Map::new());
-    }
-    if let Value::Object(map) = options {
-        map.insert(name.to_owned(), value.into());
-    }
-}
-
 /// The options of a request that acts on one client, such as `KICK`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]

@@ -22,7 +22,7 @@ use ringmesh_proto::headers;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::{Delivered, InternalId};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::event::{Action, ClaimsRequest, Query, QueryResult};
 use super::pending::{Arrival, RelayRequest};
@@ -32,7 +32,7 @@ use super::request::{
     self, ApiError, ClientRequest, Content, CountRequest, Envelope, Filter, Identity, UserInfo,
     json,
 };
-use super::state::{Events, is_token, publish};
+use super::state::{Events, is_token, publication, publish};
 use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN, Topic};
 
 /// The status of a malformed request.
@@ -110,14 +110,10 @@ impl Events {
             return resolver_sync.on_response(now, link, payload);
         }
         match self.pending.on_response(name, payload, now, out) {
-            Arrival::Relay(account, subject) => out.push(Action::Publish {
-                principal: Principal::Response,
-                account,
-                subject: subject.into(),
-                reply: None,
-                header_len: message.header_len,
-                body: message.body.to_vec(),
-            }),
+            Arrival::Relay(account, subject) => {
+                let body = (message.header_len, message.body.to_vec());
+                out.push(publication(Principal::Response, account, &subject, body));
+            }
             Arrival::Sum(reply, sum) => publish(&reply, sum.to_string().into_bytes(), out),
             Arrival::Nothing => {}
         }
@@ -139,14 +135,7 @@ impl Events {
         let data = UserInfo { user, account, account_name, user_name, permissions, expires };
         let content = Content::Data { data };
         let body = json(&Envelope { server: self.stamper.stamp(now), content });
-        out.push(Action::Publish {
-            principal: Principal::Response,
-            account: message.account,
-            subject: reply.to_vec(),
-            reply: None,
-            header_len: 0,
-            body,
-        });
+        out.push(publication(Principal::Response, message.account, reply, (0, body)));
     }
 
     /// Relays a tenant's request about its own account to all servers.
@@ -209,14 +198,8 @@ impl Events {
     /// Responds in `account` to a request that is not served.
     fn refuse(&mut self, account: AccountId, reply: &[u8], error: ApiError, out: &mut Vec<Action>) {
         let server = self.stamper.stamp(self.stamper.clocks.now);
-        out.push(Action::Publish {
-            principal: Principal::Response,
-            account,
-            subject: reply.to_vec(),
-            reply: None,
-            header_len: 0,
-            body: json(&Envelope { server, content: Content::<()>::Error { error } }),
-        });
+        let body = json(&Envelope { server, content: Content::<()>::Error { error } });
+        out.push(publication(Principal::Response, account, reply, (0, body)));
     }
 
     pub(super) fn inbox(&self, name: &str) -> Vec<u8> {
@@ -341,30 +324,30 @@ impl Events {
         let found = self.accounts.find_present(name);
         match (topic, found) {
             (AccountTopic::Connections, _) => {
-                request::set(&mut options, "acc", name);
+                options["acc"] = name.into();
                 self.query_monitor(Some(name), Body::Connz, options, reply, out);
             }
             (AccountTopic::Subscriptions, _) => {
-                request::set(&mut options, "account", name);
-                request::set(&mut options, "subscriptions", true);
+                options["account"] = name.into();
+                options["subscriptions"] = true.into();
                 self.query_monitor(Some(name), Body::Subsz, options, reply, out);
             }
             (AccountTopic::Leafs, _) => {
-                request::set(&mut options, "account", name);
+                options["account"] = name.into();
                 self.query_monitor(Some(name), Body::Leafz, options, reply, out);
             }
             (AccountTopic::JetStream, _) => {
-                request::set(&mut options, "account", name);
+                options["account"] = name.into();
                 let purpose = Purpose::AccountJetStream { reply, name: name.into() };
                 self.submit(Some(name), Query::Body { body: Body::Jsz, options }, purpose, out);
             }
             (AccountTopic::Info, _) => {
-                request::set(&mut options, "account", name);
+                options["account"] = name.into();
                 let query = Query::Body { body: Body::Accountz, options };
                 self.submit(Some(name), query, Purpose::AccountDetail(reply), out);
             }
             (AccountTopic::Stats, _) => {
-                request::set(&mut options, "accounts", vec![name]);
+                options["accounts"] = vec![name].into();
                 self.query_stats(Some(name), options, reply, out);
             }
             (AccountTopic::Count, Some(account)) => {
@@ -380,12 +363,9 @@ impl Events {
         if self.accounts.find_present(&counted.acc).is_none() {
             return;
         }
-        let mut options = Value::Null;
-        request::set(&mut options, "account", counted.acc.as_str());
-        request::set(&mut options, "test", counted.subject.as_str());
-        request::set(&mut options, "subscriptions", true);
+        let CountRequest { acc, subject, .. } = counted;
         // Only `total` is needed, and a limit of 0 would select the default page size.
-        request::set(&mut options, "limit", 1);
+        let options = json!({ "account": acc, "test": subject, "subscriptions": true, "limit": 1 });
         let query = Query::Body { body: Body::Subsz, options };
         self.submit(None, query, Purpose::Subscribers(reply.into()), out);
     }
@@ -440,8 +420,15 @@ impl Events {
             (Purpose::Statistics(reply), QueryResult::Statistics(statistics)) => {
                 self.publish_statsz(now, *statistics, Some(reply), out);
             }
-            (purpose, QueryResult::Accounts(reports)) => {
-                self.on_accounts(now, purpose, &reports, out)
+            (Purpose::Counts { accounts, all }, QueryResult::Accounts(reports)) => {
+                self.publish_counts(now, accounts, all, &reports, out);
+            }
+            (Purpose::Count { reply, account }, QueryResult::Accounts(reports)) => {
+                let report = AccountReport::find(&reports, account);
+                if report.clients > 0 {
+                    let id = self.event_id();
+                    publish(&reply, self.count_of(now, &report, id), out);
+                }
             }
             (Purpose::Subscribers(reply), QueryResult::Body(body)) => {
                 let total = body.ok().and_then(|body| body.get("total").and_then(Value::as_u64));
@@ -485,6 +472,7 @@ impl Events {
             (
                 _,
                 QueryResult::Statistics(_)
+                | QueryResult::Accounts(_)
                 | QueryResult::Body(_)
                 | QueryResult::Done(_)
                 | QueryResult::Claims(_)
@@ -532,40 +520,6 @@ impl Events {
                 let envelope = Envelope { server, content: Content::<()>::Error { error } };
                 publish(&reply.subject, json(&envelope), out);
             }
-        }
-    }
-
-    /// Publishes connection counts from the per-account statistics that a query has returned.
-    fn on_accounts(
-        &mut self,
-        now: Time,
-        purpose: Purpose,
-        reports: &[AccountReport],
-        out: &mut Vec<Action>,
-    ) {
-        match purpose {
-            Purpose::Counts { accounts, all } => {
-                self.publish_counts(now, accounts, all, reports, out)
-            }
-            Purpose::Count { reply, account } => {
-                let report = AccountReport::find(reports, account);
-                if report.clients > 0 {
-                    let id = self.event_id();
-                    let body = self.count_of(now, &report, id);
-                    publish(&reply, body, out);
-                }
-            }
-            Purpose::Heartbeat
-            | Purpose::Statistics(_)
-            | Purpose::Data(_)
-            | Purpose::Done(_)
-            | Purpose::Claims(_)
-            | Purpose::ResolverSync(_)
-            | Purpose::ResolverMerge
-            | Purpose::AccountStats(_)
-            | Purpose::AccountDetail(_)
-            | Purpose::AccountJetStream { .. }
-            | Purpose::Subscribers(_) => {}
         }
     }
 
@@ -617,13 +571,6 @@ fn overflow_error(bound: Bound) -> ApiError {
 }
 
 fn publish_encoded(reply: &EncodedReply, payload: Vec<u8>, out: &mut Vec<Action>) {
-    let (header_len, body) = reply.encoding.encode(payload);
-    out.push(Action::Publish {
-        principal: Principal::Response,
-        account: AccountId::SYSTEM,
-        subject: reply.subject.to_vec(),
-        reply: None,
-        header_len,
-        body,
-    });
+    let body = reply.encoding.encode(payload);
+    out.push(publication(Principal::Response, AccountId::SYSTEM, &reply.subject, body));
 }

@@ -28,8 +28,7 @@ use ringmesh_base::system::{
     ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, OcspEvent, OcspFinding, PACK_QUEUE, Scope,
     leaf_connected_subject,
 };
-use ringmesh_monitor::AccountStats;
-use ringmesh_monitor::time;
+use ringmesh_monitor::{AccountStats, time};
 use ringmesh_ring::{Clocks, Time};
 
 use super::advisory::{Connected, Disconnected, LeafConnected, OcspFailure};
@@ -431,14 +430,9 @@ impl Events {
             ClientChange::Refused => self.subject_of("CLIENT.AUTH.ERR"),
             ClientChange::RefusedByCallout(refusal) => {
                 let event = Disconnected::new(client, id, clocks, self.stamper.stamp(now));
-                return out.push(Action::Publish {
-                    principal: Principal::Server,
-                    account: refusal.account,
-                    subject: ACCOUNT_AUTH_ERRORS.into(),
-                    reply: None,
-                    header_len: 0,
-                    body: json(&event.with_reason(&refusal.reason)),
-                });
+                let body = (0, json(&event.with_reason(&refusal.reason)));
+                let subject = ACCOUNT_AUTH_ERRORS.as_ref();
+                return out.push(publication(Principal::Server, refusal.account, subject, body));
             }
         };
         let server = self.stamper.stamp(now);
@@ -479,14 +473,17 @@ pub(super) fn publish(subject: &[u8], body: Vec<u8>, out: &mut Vec<Action>) {
 }
 
 fn publish_as(principal: Principal, subject: &[u8], body: Vec<u8>, out: &mut Vec<Action>) {
-    out.push(Action::Publish {
-        principal,
-        account: AccountId::SYSTEM,
-        subject: subject.to_vec(),
-        reply: None,
-        header_len: 0,
-        body,
-    });
+    out.push(publication(principal, AccountId::SYSTEM, subject, (0, body)));
+}
+
+/// A message without a reply subject. Its body begins with `header_len` bytes of headers.
+pub(super) fn publication(
+    principal: Principal,
+    account: AccountId,
+    subject: &[u8],
+    (header_len, body): (u32, Vec<u8>),
+) -> Action {
+    Action::Publish { principal, account, subject: subject.into(), reply: None, header_len, body }
 }
 
 /// Whether a name is safe to embed in a subject.

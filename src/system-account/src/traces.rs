@@ -17,7 +17,7 @@ use super::encoding::Encoding;
 use super::event::Action;
 use super::request::json;
 use super::server_info::ServerInfo;
-use super::state::Events;
+use super::state::{Events, publication};
 
 /// A message's trace on this server.
 #[derive(Serialize)]
@@ -51,14 +51,7 @@ impl Events {
             hops: trace.steps.iter().filter(|step| step.is_hop()).count(),
             events: &trace.steps,
         };
-        let (header_len, body) = Encoding::negotiate(&trace.headers).encode(json(&event));
-        out.push(Action::Publish {
-            principal: Principal::Delivery,
-            account: trace.account,
-            subject: trace.dest.to_vec(),
-            reply: None,
-            header_len,
-            body,
-        });
+        let body = Encoding::negotiate(&trace.headers).encode(json(&event));
+        out.push(publication(Principal::Delivery, trace.account, &trace.dest, body));
     }
 }
