@@ -207,11 +207,8 @@ impl Control {
     }
 
     /// Sends a command to every shard, in id order.
-    pub(super) fn send_to_each(&self, mut command: impl FnMut() -> ShardCommand) {
-        let shards = self.shards.borrow();
-        for shard in ShardId::first(shards.count()) {
-            shards.send_to(shard, command());
-        }
+    pub(super) fn send_to_each(&self, command: impl FnMut() -> ShardCommand) {
+        self.shards.borrow().broadcast(command);
     }
 
     /// Whether the server is in lame duck mode.

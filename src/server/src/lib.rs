@@ -97,6 +97,7 @@ use ringmesh_config::{Loaded, Options, TlsOptions};
 use ringmesh_conn::EngineOptions;
 use ringmesh_monitor::{Monitor, MonitorLimits};
 use ringmesh_ring::socket;
+use ringmesh_routing::mailbox::ListenerKind;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
@@ -107,7 +108,7 @@ use cluster::Cluster;
 use control::{Channels, Control};
 use derived::{DerivedOptions, Identity};
 use io::IoChoice;
-use shards::{Listeners, Shards};
+use shards::Shards;
 use streams::StoreDir;
 use tls::Certificates;
 
@@ -229,15 +230,16 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
         tls,
         bindings,
     };
-    let listeners = Listeners {
-        clients: listener,
-        routes: routes.map(|(socket, _)| socket),
-        websockets: websockets.map(|(socket, _)| socket),
-        leafnodes: leafnodes.map(|(socket, _)| socket),
-        gateways: gateways.map(|(socket, _)| socket),
-        mqtt: mqtt.map(|(socket, _)| socket),
-        unix,
-    };
+    let listeners = [
+        (routes, ListenerKind::Routes),
+        (gateways, ListenerKind::Gateways),
+        (Some((listener, bound)), ListenerKind::Clients),
+        (websockets, ListenerKind::WebSockets),
+        (mqtt, ListenerKind::Mqtt),
+        (leafnodes, ListenerKind::Leafnodes),
+    ];
+    let listeners = listeners.into_iter().filter_map(|(socket, kind)| Some((socket?.0, kind)));
+    let listeners = listeners.chain(unix).collect();
     let shards = Shards::start(
         &loaded.options,
         &mut identity,
