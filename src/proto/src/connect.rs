@@ -6,7 +6,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde::Deserialize;
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use smart_default::SmartDefault;
 
 use super::diagnostics;
@@ -142,7 +143,9 @@ impl<'de> Visitor<'de> for OptionsVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some(key) = map.next_key_seed(FoldedKey)? {
+        while let Some(Key(key)) = map.next_key()? {
+            let is_lower = key.bytes().all(|b| b.is_ascii() && !b.is_ascii_uppercase());
+            let key = if is_lower { key } else { Cow::Owned(fold(&key)) };
             self.0.read_value(&key, &mut map).map_err(|error| {
                 diagnostics::of_option(&error, &key).map_or(error, serde::de::Error::custom)
             })?;
@@ -151,33 +154,9 @@ impl<'de> Visitor<'de> for OptionsVisitor<'_> {
     }
 }
 
-/// A key in lower case.
-struct FoldedKey;
-
-impl<'de> DeserializeSeed<'de> for FoldedKey {
-    type Value = Cow<'de, str>;
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
-        deserializer.deserialize_str(self)
-    }
-}
-
-impl<'de> Visitor<'de> for FoldedKey {
-    type Value = Cow<'de, str>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a key")
-    }
-
-    fn visit_borrowed_str<E>(self, key: &'de str) -> Result<Self::Value, E> {
-        let is_lower = key.bytes().all(|b| b.is_ascii() && !b.is_ascii_uppercase());
-        Ok(if is_lower { Cow::Borrowed(key) } else { Cow::Owned(fold(key)) })
-    }
-
-    fn visit_str<E>(self, key: &str) -> Result<Self::Value, E> {
-        Ok(Cow::Owned(fold(key)))
-    }
-}
+/// A key, which is borrowed unless it has an escape.
+#[derive(Deserialize)]
+struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// Folds case like Go, including the two non-ASCII letters that fold to ASCII.
 pub(super) fn fold(key: &str) -> String {
@@ -193,7 +172,7 @@ pub(super) fn fold(key: &str) -> String {
 fn read<'de, A, T>(map: &mut A, slot: &mut T) -> Result<(), A::Error>
 where
     A: MapAccess<'de>,
-    T: serde::Deserialize<'de>,
+    T: Deserialize<'de>,
 {
     if let Some(value) = map.next_value()? {
         *slot = value;

@@ -132,9 +132,8 @@ impl InfoTemplate {
         out.extend_from_slice(&self.limits_end);
         decimal(out, client_id);
         if let Some(client_ip) = client_ip {
-            out.extend_from_slice(b",\"client_ip\":\"");
-            ip(out, client_ip);
-            out.push(b'"');
+            key(out, "client_ip");
+            json::write(out, &client_ip.to_canonical());
         }
         if let Some(nonce) = extra.nonce {
             text_field(out, "nonce", nonce);
@@ -239,20 +238,6 @@ fn list_if_any(out: &mut Vec<u8>, name: &str, texts: &[String]) {
     if !texts.is_empty() {
         key(out, name);
         json::write(out, texts);
-    }
-}
-
-fn ip(out: &mut Vec<u8>, ip: IpAddr) {
-    match ip.to_canonical() {
-        IpAddr::V4(v4) => {
-            for (index, octet) in v4.octets().into_iter().enumerate() {
-                if index > 0 {
-                    out.push(b'.');
-                }
-                decimal(out, octet.into());
-            }
-        }
-        IpAddr::V6(v6) => out.extend_from_slice(v6.to_string().as_bytes()),
     }
 }
 

@@ -54,11 +54,13 @@ pub struct Lag {
 }
 
 impl Lag {
-    /// Records whether the queue is above its high-water mark, and whether it is far above it.
-    pub fn update(&mut self, now: Time, is_behind: bool, is_far_behind: bool) {
-        if is_far_behind {
-            self.prone_until = self.prone_until.max(now + MEMORY_MAX);
-        }
+    /// Records that the queue is far above its high-water mark.
+    pub fn on_far_behind(&mut self, now: Time) {
+        self.prone_until = self.prone_until.max(now + MEMORY_MAX);
+    }
+
+    /// Records whether the queue is above its high-water mark.
+    pub fn update(&mut self, now: Time, is_behind: bool) {
         if is_behind {
             self.behind_since.get_or_insert(now);
         } else if let Some(since) = self.behind_since.take()
@@ -95,9 +97,9 @@ mod tests {
     fn a_small_backlog_is_forgotten_at_once() {
         let (from, to) = (Time::ZERO, Time::ZERO + Duration::from_secs(1));
         let mut lag = Lag::default();
-        lag.update(from, true, false);
+        lag.update(from, true);
         assert!(!lag.keeps_up(to));
-        lag.update(to, false, false);
+        lag.update(to, false);
         assert!(lag.keeps_up(to));
     }
 
@@ -106,9 +108,12 @@ mod tests {
         let at = |millis| Time::ZERO + Duration::from_millis(millis);
         let mut lag = Lag::default();
         for (from, to, until) in [(100, 110, 190), (150, 160, 280), (1_000, 60_000, 70_000)] {
-            lag.update(at(from), true, from == 100);
+            if from == 100 {
+                lag.on_far_behind(at(from));
+            }
+            lag.update(at(from), true);
             assert!(!lag.keeps_up(at(to)));
-            lag.update(at(to), false, false);
+            lag.update(at(to), false);
             assert!(!lag.keeps_up(at(until - 1)) && lag.keeps_up(at(until)), "{from}");
         }
     }

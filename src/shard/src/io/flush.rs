@@ -353,12 +353,14 @@ const fn send_work(bytes: usize) -> u64 {
 /// Records whether a link is behind, and gives a client that is behind the room that it may have.
 fn update_backlog(link: &mut Link, cx: &Context) {
     let marks = cx.options.marks_of(link);
-    let pending = link.pending_bytes();
+    let backlog = link.backlog();
+    let pending = backlog.pending - link.held_bytes();
     // A pipeline's publishers are paced from half of `pause` on, and its faster subscribers must
     // count as lagging by then.
-    let is_far_behind = pending > marks.pause / 4 && !link.leads_to_server();
-    link.lag.update(cx.now, pending > marks.high_water, is_far_behind);
-    let backlog = link.backlog();
+    if pending > marks.pause / 4 && !link.leads_to_server() {
+        link.lag.on_far_behind(cx.now);
+    }
+    link.lag.update(cx.now, pending > marks.high_water);
     if backlog.pending <= marks.high_water {
         link.room = Room::default();
     } else if !link.leads_to_server() {
