@@ -145,7 +145,7 @@ impl EngineOptions {
         router.drop_for_slow = self.drop_for_slow;
         router.load.tracks_slow_clients = self.stall_for_slow;
         router.balancer.set_policy(self.queue_balance);
-        router.detours.set_own_id(&self.server_id);
+        router.detours.set_own_names(&self.server_id, &self.cluster_name);
         router.trace = self.trace.is_some();
         router.set_export_deny(&self.routes.export.deny);
         router.set_export_allow(self.routes.export.allow.as_deref());

@@ -245,6 +245,7 @@ impl Routing {
             router.join(Arc::clone(index), cx.mail.shard, shards);
         }
         router.seed_choices(cx.secrets.number());
+        router.detours.set_shard(cx.mail.shard);
         options.apply_to(&mut router);
         router.set_cached(options.sublist_cache);
         Self {

@@ -11,7 +11,7 @@ use ringmesh_test_support::OnPanic;
 use super::PROPAGATION;
 use super::network::{Network, Site};
 use crate::client::Connection;
-use crate::process::CLIENT_PORT;
+use crate::process::{CLIENT_PORT, LEAF_PORT};
 use crate::streams::log;
 use crate::wire::ServerOp;
 
@@ -59,11 +59,24 @@ const LAYOUTS: &[Layout] = &[
     layout(&[TOP, below(0), below(0), below(1)], 1, &[2], 3),
     layout(&[(3, None), below(0), below(0), below(1)], 3, &[4], 5),
 ];
+/// The sites of several regions die, which are leaf nodes of one hub, or are joined by gateways.
+const REGIONS: &[Layout] = &[
+    layout(&[TOP, below(0), below(0), below(0), below(1), below(2)], 0, &[4, 5], 3),
+    layout(&[TOP, TOP, TOP, TOP, below(1), below(2)], 0, &[4, 5], 3),
+    layout(
+        &[(2, None), below(0), below(0), below(0), below(0), below(1), below(2), below(3)],
+        0,
+        &[6, 7, 8],
+        5,
+    ),
+];
 
 struct World {
     network: Network,
     addresses: Vec<IpAddr>,
+    /// It has disabled echo.
     publisher: Connection,
+    subject: &'static str,
     members: Vec<Connection>,
     /// A plain subscriber on each server that stays.
     observers: Vec<Connection>,
@@ -72,18 +85,22 @@ struct World {
 
 impl World {
     fn start(seed: u64, layout: &Layout, has_survivor: bool) -> Self {
+        Self::start_with(seed, layout, has_survivor, "")
+    }
+
+    fn start_with(seed: u64, layout: &Layout, has_survivor: bool, settings: &str) -> Self {
         let mut rng = Rng::new(seed).fork("jobs");
         let site = |&(servers, hub): &(usize, _)| Site {
             shards: (0..servers).map(|_| [1, 1, 2, 4][rng.below(4)]).collect(),
             hub,
         };
         let sites: Vec<_> = layout.sites.iter().map(site).collect();
-        let mut network = Network::start(seed, &sites, true);
+        let mut network = Network::start_with(seed, &sites, true, settings);
         let addresses: Vec<_> = network.addresses().collect();
         let connect = |server: usize, interest: &str| {
             let address = SocketAddr::new(addresses[server], CLIENT_PORT);
             let client = Connection::dial(network.sim.world(), address);
-            client.connect(r#""user":"E","pass":"E""#);
+            client.connect(r#""user":"E","pass":"E","echo":false"#);
             client.subscribe(interest, 1);
             client
         };
@@ -93,22 +110,30 @@ impl World {
         let observers = observers.map(|server| connect(server, "jobs")).collect();
         let publisher = connect(layout.publisher, "nothing");
         network.run_for(PROPAGATION);
-        Self { network, addresses, publisher, members, observers, published: 0 }
+        Self { network, addresses, publisher, subject: "jobs", members, observers, published: 0 }
+    }
+
+    fn address(&self, server: usize, port: u16) -> SocketAddr {
+        SocketAddr::new(self.addresses[server], port)
     }
 
     /// Adds a member that attracts jobs, but may have none.
     fn join_denied(&mut self, server: usize) {
-        let address = SocketAddr::new(self.addresses[server], CLIENT_PORT);
-        let member = Connection::dial(self.network.sim.world(), address);
+        let member = Connection::dial(self.network.sim.world(), self.address(server, CLIENT_PORT));
         member.connect(r#""user":"denied","pass":"denied""#);
         member.subscribe("* q", 1);
         self.members.push(member);
         self.network.run_for(PROPAGATION);
     }
 
+    fn join_publisher(&mut self) {
+        self.publisher.subscribe("jobs q", 2);
+        self.network.run_for(PROPAGATION);
+    }
+
     fn publish(&mut self, jobs: usize) {
         for _ in 0..jobs {
-            self.publisher.publish("jobs", None, None, self.published.to_string().as_bytes());
+            self.publisher.publish(self.subject, None, None, self.published.to_string().as_bytes());
             self.published += 1;
             self.network.run_for(INTERVAL);
         }
@@ -137,6 +162,7 @@ impl World {
     /// Checks that nobody has got a job twice, and returns the jobs that no member has got.
     fn lost(&mut self) -> Vec<usize> {
         self.network.run_for(10 * PROPAGATION);
+        assert_eq!(received(&mut self.publisher), [0; 0], "the publisher");
         let all: Vec<_> = (0..self.published).collect();
         for observer in &mut self.observers {
             assert_eq!(received(observer), all, "a plain subscriber");
@@ -158,8 +184,7 @@ fn received(client: &mut Connection) -> Vec<usize> {
     input.ops().filter_map(number).collect()
 }
 
-fn kill(seed: u64, layout: &Layout) {
-    let mut world = World::start(seed, layout, true);
+fn kill(mut world: World, layout: &Layout) {
     layout.victims.iter().rev().for_each(|victim| world.network.kill(*victim, false));
     world.members.drain(..layout.victims.len());
     // A job that is under way may be lost, as on nats-server.
@@ -169,12 +194,7 @@ fn kill(seed: u64, layout: &Layout) {
 }
 
 /// Resets the links of the victims, and of the survivor too if `is_total`.
-fn reset(seed: u64, layout: &Layout, has_survivor: bool, is_total: bool) {
-    let mut world = World::start(seed, layout, has_survivor);
-    if !has_survivor && seed.is_multiple_of(2) {
-        // Jobs return to this member, and must then go back to wait for the link.
-        world.join_denied(layout.publisher);
-    }
+fn reset(mut world: World, layout: &Layout, is_total: bool) {
     world.publish(5);
     let mut servers = layout.victims.to_vec();
     servers.extend(is_total.then_some(layout.survivor));
@@ -183,16 +203,124 @@ fn reset(seed: u64, layout: &Layout, has_survivor: bool, is_total: bool) {
     assert_eq!(world.lost(), [0; 0], "after a reset of {servers:?}");
 }
 
-fn run_seeds(usual: Range<u64>) {
+fn for_each_seed(usual: Range<u64>, layouts: &[Layout], check: impl Fn(u64, &Layout)) {
     let _log = is_replay().then(log::print);
     for seed in seeds(usual) {
-        let layout = &LAYOUTS[usize::try_from(seed).unwrap() % LAYOUTS.len()];
+        let layout = &layouts[usize::try_from(seed).unwrap() % layouts.len()];
         let _hint = OnPanic(|| format!("SEEDS={seed} replays {layout:?}"));
-        kill(seed, layout);
-        for (has_survivor, is_total) in [(false, false), (true, false), (true, true)] {
-            reset(seed, layout, has_survivor, is_total);
-        }
+        check(seed, layout);
     }
+}
+
+fn kill_and_reset(seed: u64, layout: &Layout) {
+    kill(World::start(seed, layout, true), layout);
+    for (has_survivor, is_total) in [(false, false), (true, false), (true, true)] {
+        let mut world = World::start(seed, layout, has_survivor);
+        if !has_survivor && seed.is_multiple_of(2) {
+            // Jobs return to this member, and must then go back to wait for the link.
+            world.join_denied(layout.publisher);
+        }
+        reset(world, layout, is_total);
+    }
+}
+
+fn run_seeds(usual: Range<u64>) {
+    for_each_seed(usual, LAYOUTS, kill_and_reset);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_job_passes_the_killed_sites_of_several_regions() {
+    for_each_seed(0..REGIONS.len() as u64, REGIONS, kill_and_reset);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_member_without_echo_never_gets_its_own_job() {
+    for_each_seed(0..LAYOUTS.len() as u64, LAYOUTS, |seed, layout| {
+        let start = |has_survivor| {
+            let mut world = World::start(seed, layout, has_survivor);
+            world.join_publisher();
+            world
+        };
+        reset(start(false), layout, false);
+        // The survivor has disabled echo too, but must get the jobs of another.
+        kill(start(true), layout);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_job_passes_the_isolated_leaf_nodes_when_it_returns_over_a_gateway() {
+    const RETURNS: &[Layout] = &[layout(&[TOP, TOP, below(1), below(0)], 3, &[2], 0)];
+    for_each_seed(0..2, RETURNS, |seed, layout| {
+        let mut world = World::start(seed, layout, false);
+        let leaf = Connection::dial(world.network.sim.world(), world.address(0, LEAF_PORT));
+        leaf.connect(r#""user":"E","pass":"E","name":"mock","isolate":true"#);
+        leaf.send(b"LS+ jobs q 1\r\n");
+        world.network.run_for(PROPAGATION);
+        // The hub passes over the isolated leaf node, so it must get none that returns either.
+        reset(world, layout, false);
+    });
+}
+
+/// Accounts in which `E` has these mappings, and a user who may publish little but responses.
+fn with_mappings(mappings: &str) -> String {
+    format!(
+        "accounts {{
+            E {{
+                users: [
+                    {{ user: E, password: E }}
+                    {{ user: mock, password: mock, permissions: {{
+                        publish: [jobs, work], subscribe: [jobs, work], allow_responses: true
+                    }} }}
+                ]
+                mappings {{ {mappings} }}
+            }}
+            I {{ users: [{{ user: I, password: I }}] }}
+        }}"
+    )
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_mapping_loses_no_job() {
+    for_each_seed(0..1, &LAYOUTS[1..2], |seed, layout| {
+        let start = |mappings| World {
+            subject: "in",
+            ..World::start_with(seed, layout, true, &with_mappings(mappings))
+        };
+        // The hub must not map a job again when it returns.
+        let canary = "in: jobs, jobs: [{ destination: canary, weight: 50, cluster: c0 }]";
+        kill(start(canary), layout);
+        let chain = "in: jobs, jobs: [{ destination: other, weight: 100, cluster: c0 }]";
+        reset(start(chain), layout, false);
+    });
+}
+
+#[test]
+fn a_leaf_node_gains_nothing_by_calling_its_job_stranded() {
+    const TRAIL: &str = "_ringmesh_trail_SAAAAAAAA";
+    let layout = layout(&[TOP], 0, &[], 0);
+    let mut world = World::start_with(0, &layout, true, &with_mappings("jobs: quarantine"));
+    world.observers[0].subscribe("secret", 2);
+    let leaf = Connection::dial(world.network.sim.world(), world.address(0, LEAF_PORT));
+    leaf.connect(r#""user":"mock","pass":"mock","name":"mock","ringmesh":true"#);
+    let mut exchange = |input: &str| {
+        leaf.send(input.as_bytes());
+        world.network.run_for(PROPAGATION);
+        String::from_utf8(leaf.take()).unwrap()
+    };
+    exchange("LS+ work q 1\r\n");
+    // The mapping keeps the leaf node from the member. If the job were real, it could wait there.
+    let mapped = exchange(&format!("LMSG jobs || q {TRAIL} 1\r\n1\r\n"));
+    // A request that comes back to its sender does not permit a response.
+    let returned = exchange(&format!("LMSG work ++ secret q {TRAIL} 1\r\n2\r\n"));
+    exchange("LMSG secret 1\r\n3\r\n");
+    let got = [&mut world.members[0], &mut world.observers[0]].map(received);
+    assert_eq!(got, [[0; 0]; 2]);
+    assert!(mapped.starts_with(&format!("LMSG jobs || q {TRAIL}")), "{mapped}");
+    assert!(returned.starts_with(&format!("LMSG work ++ secret q {TRAIL}")), "{returned}");
 }
 
 #[test]

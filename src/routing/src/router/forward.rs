@@ -202,12 +202,15 @@ impl Router {
         if audience.plain == Plain::Served
             && let Some(link) = links.at(slot).filter(|link| link.kind.is_ringmesh())
         {
-            let is_route = link.kind.leaf().is_none() && !link.kind.is_outbound_gateway();
-            let Some(trail) = self.detours.trail(&message.origin, is_route) else { return };
-            let mut groups: Vec<&Name> = audience.groups.collect();
-            groups.push(&trail);
-            let audience = Audience { groups: groups.into_iter(), plain: Plain::Served };
-            return self.send_as_is(links, slot, message, audience, delivery);
+            let mut word = std::mem::take(&mut self.detours.word);
+            if let Some(trail) = self.detours.trail(&message.origin, link, &mut word) {
+                let groups = audience.groups.map(Some).chain([None]);
+                let groups = groups.map(|name| name.unwrap_or(trail));
+                let audience = Audience { groups, plain: Plain::Served };
+                self.send_as_is(links, slot, message, audience, delivery);
+            }
+            self.detours.word = word;
+            return;
         }
         self.send_as_is(links, slot, message, audience, delivery);
     }
@@ -247,7 +250,11 @@ impl Router {
         if let Some(guard) = &mut link.guard
             && let (_, Some(reply)) = subject.delivered_as(reply)
         {
-            guard.note_request(reply, self.now);
+            if message.origin.excluded() == Some(slot) {
+                guard.note_own_request(reply, self.now);
+            } else {
+                guard.note_request(reply, self.now);
+            }
         }
         let prefixed = reply
             .filter(|_| is_gateway)

@@ -223,11 +223,11 @@ fn is_named(groups: &[u8], group: &[u8]) -> bool {
 
 /// The names in a list of queue groups. A trail is skipped, and so are invalid names, since nobody
 /// can have joined such a group.
-pub fn names(groups: &[u8]) -> impl Iterator<Item = &Name> {
+pub fn names(groups: &[u8]) -> impl Iterator<Item = &Name> + Clone {
     words(groups).filter(|word| !trail::is_trail(word)).filter_map(|name| Name::new(name).ok())
 }
 
-fn words(groups: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn words(groups: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
     groups.split(|byte| matches!(byte, b' ' | b'\t')).filter(|name| !name.is_empty())
 }
 
@@ -285,18 +285,17 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// The servers that have passed the message on.
-    #[inline]
+    /// Where the message has been.
     pub(crate) fn trail(&self) -> Trail<'a> {
-        if self.is_redirected()
-            && let Self::Route { groups, .. }
-            | Self::Leaf { groups: Some(groups), .. }
-            | Self::Gateway { groups, .. }
-            | Self::Shard { groups, .. } = *self
-        {
-            return Trail::among(groups);
-        }
-        Trail::default()
+        let trail = match *self {
+            Self::Route { groups, .. } | Self::Gateway { groups, .. } => Trail::among(groups),
+            Self::Leaf { groups, .. } => groups.and_then(Trail::among),
+            Self::Shard { groups, route_groups, .. } => {
+                Trail::among(groups).or_else(|| Trail::among(route_groups))
+            }
+            Self::Client { .. } | Self::HubRequest { .. } | Self::Internal => None,
+        };
+        trail.filter(|trail| self.is_redirected() || !trail.is_redirected()).unwrap_or_default()
     }
 
     /// The shards of this server that have passed the message on.
@@ -400,6 +399,10 @@ pub enum RemoteTarget {
 }
 
 impl RemoteTarget {
+    const fn link(self) -> Option<ConnSlot> {
+        if let Self::Link(slot) = self { Some(slot) } else { None }
+    }
+
     const fn shard(self) -> Option<ShardId> {
         if let Self::Shard(shard) | Self::ShardRoutes(shard) = self { Some(shard) } else { None }
     }

@@ -197,11 +197,6 @@ impl OriginClusters {
         Excluded { origin, hubs: matches!(provenance, Provenance::Hub | Provenance::Route(_)) }
     }
 
-    /// The cluster through whose leaf node connection a message of this provenance has come.
-    pub(super) fn sender(&self, provenance: Provenance<'_>) -> Option<u32> {
-        if provenance == Provenance::Hub { Some(HUBS) } else { self.excluded(provenance).origin }
-    }
-
     /// The cluster with this id. Panics unless the caller holds a reference to it.
     #[must_use]
     pub fn get(&self, id: u32) -> &Cluster {

@@ -17,7 +17,8 @@ use super::{Delivered, Hop, Offer, RemoteTarget};
 pub struct Outcome {
     /// How many recipients there are, and on which other shards.
     pub delivery: Delivery,
-    /// The queue groups for which another shard or server is to pick a member.
+    /// The queue groups for which another shard or server is to pick a member, and the trail of a
+    /// first copy, which travels like a group.
     pub groups: Vec<(RemoteTarget, SharedName)>,
     /// Copies for internal subscriptions, for the caller to pass on.
     pub internal: Vec<Delivered>,

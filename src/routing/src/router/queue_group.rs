@@ -14,8 +14,9 @@
 //! For a request, the [balancer](crate::balance) may replace the drawn member with another member
 //! of the same tier.
 //!
-//! The last tiers are the members behind [suspected](LinkHealth::Suspected) links, and then those
-//! on servers that have passed the message on.
+//! The last tier has the members behind [suspected](LinkHealth::Suspected) links. Those in places
+//! that have passed the message on are in no tier: the caller [redirects](super::redirect) the
+//! message, and may then choose them.
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;
@@ -67,9 +68,6 @@ enum Rank {
     Gateway(Owner),
     /// Members behind this shard's suspected links.
     Suspected,
-    /// Members on a server that has passed the message on. They may all be denied it, whereas a
-    /// suspected link delivers it if it resumes.
-    Visited,
 }
 
 impl Rank {
@@ -206,6 +204,18 @@ impl Publication<'_> {
         }
         if let Selected::Remote(target) = selected {
             self.outcome.groups.push((target, queue.name.clone()));
+            if message.origin.is_redirected() {
+                return;
+            }
+            let publisher = if let Origin::Client { slot, echo: false } = message.origin {
+                groups.has_client(queue, slot).then(|| self.links.token(slot))
+            } else {
+                None
+            };
+            let link = target.link().and_then(|slot| self.links.at(slot));
+            if let Some(trail) = self.router.detours.first_trail(&message.origin, publisher, link) {
+                self.outcome.groups.push((target, trail));
+            }
         }
     }
 
@@ -247,16 +257,21 @@ impl Publication<'_> {
         allowed: Allowed,
         random: u64,
     ) -> Option<Selected> {
+        let origin = message.origin;
+        if matches!(origin, Origin::Shard { .. })
+            && !allowed.here
+            && let Some(selected) =
+                self.draw(groups, queue, message, Allowed { here: true, ..allowed }, random)
+        {
+            return Some(selected);
+        }
         let last = Allowed { rank: Rank::Suspected, ..allowed };
-        let visited = Allowed { rank: Rank::Visited, ..allowed };
-        let Some(last) = [last, visited].into_iter().find(|tier| {
-            groups.choose(queue, &self.eligible(*tier, queue, message), random).is_some()
-        }) else {
-            // Rather than be dropped, the message can wait for the failed link behind its sender.
-            let may_return = self.router.detours.admit_sender(&message.origin);
-            let mut tiers = [last, visited].into_iter().filter(|_| may_return);
-            return tiers.find_map(|tier| self.draw(groups, queue, message, tier, random));
-        };
+        if groups.choose(queue, &self.eligible(last, queue, message), random).is_none() {
+            if origin.is_stranded() {
+                self.outcome.stranded.push(queue.name.clone());
+            }
+            return None;
+        }
         // Silence strands no message. It can last for minutes, in which a nats-server would pass
         // each message back and forth between two servers with silent links.
         let has_failed = |member| {
@@ -265,33 +280,26 @@ impl Publication<'_> {
             session.is_some_and(|session| session.recovery.is_resuming())
                 && self.is_eligible(member, last, queue, message)
         };
-        let origin = message.origin;
         let is_stranded = origin.is_stranded()
             || (!is_api(&queue.name)
                 && !message.is_trace_only()
-                && groups.others(queue).any(has_failed));
+                && groups.others(queue).any(has_failed)
+                && !(origin.provenance().is_from_leaf_connection()
+                    && self.router.is_mapped_away(message)));
         let may_detour = origin.may_detour()
-            && !self.router.detours.has_returned(&origin)
-            && !origin.trail().has_repeat()
             && match origin {
                 Origin::Shard { .. } | Origin::Route { .. } => true,
                 Origin::Leaf { .. } | Origin::Gateway { .. } => is_stranded,
                 // The draw has already considered all members.
                 Origin::Client { .. } | Origin::HubRequest { .. } | Origin::Internal => false,
             };
-        if matches!(origin, Origin::Shard { .. })
-            && let Some(selected) =
-                self.draw(groups, queue, message, Allowed { here: true, ..allowed }, random)
-        {
-            return Some(selected);
-        }
         let origin = if is_stranded { origin.stranded() } else { origin };
         let detour = Message { origin, ..*message };
         self.router.note_detours(self.links, matches, &origin);
-        let ways = (&*self.links, self.router.redirect_scope(&detour));
+        let ways = (&*self.links, &self.router.origins, self.router.redirect_scope(&detour));
         let is_elsewhere = |owner| {
             let found = self.router.detours.assess(ways, owner, &detour, &queue.name);
-            found.is_some_and(|(drawbacks, _)| drawbacks.is_promising())
+            found.is_some_and(|(drawbacks, _)| self.router.detours.is_promising(drawbacks))
         };
         if !may_detour || !groups.others(queue).filter_map(|it| self.owner(it)).any(is_elsewhere) {
             return self.draw(groups, queue, message, last, random);
@@ -454,17 +462,16 @@ impl Publication<'_> {
         message: &Message<'_>,
     ) -> bool {
         let Some(owner) = self.owner(member) else { return false };
-        let is_redirected = message.origin.is_redirected();
         let rank = match owner {
-            _ if is_redirected && self.router.detours.is_visited(self.links, owner) => {
-                let is_suspected = Rank::of(owner, self.links, &queue.name) == Rank::Suspected;
-                if is_suspected { Rank::Suspected } else { Rank::Visited }
-            }
             Owner::Internal(_) | Owner::Shard(_) if allowed.rank == Rank::Server => Rank::Server,
             _ => Rank::of(owner, self.links, &queue.name),
         };
+        let Router { detours, origins, .. } = &*self.router;
+        let is_tried =
+            || rank != Rank::Suspected && detours.tried_at(self.links, origins, owner) > 0;
         if rank != allowed.rank
-            || (is_redirected && self.router.detours.is_barred(owner))
+            || (message.origin.is_redirected()
+                && (detours.is_barred(self.links, owner) || is_tried()))
             || owner.leaf_cluster().is_some_and(|cluster| self.scope.excluded.contains(cluster))
         {
             return false;
@@ -510,6 +517,12 @@ impl Publication<'_> {
     ) -> Option<Selected> {
         let member = chosen.member;
         let is_delivered = match self.owner(member)? {
+            Owner::Client(slot)
+                if message.origin.is_redirected()
+                    && self.router.detours.is_publisher(self.links.token(slot)) =>
+            {
+                false
+            }
             Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_permitted),
             Owner::Import(importer) => self.publish_to_importer(member.id, importer, message),
             Owner::Internal(internal) => self.publish_to_internal(internal, message),

@@ -1,30 +1,55 @@
-//! The servers through which a [redirected](super::redirect) message has passed.
+//! The places through which a [redirected](super::redirect) message has passed.
 //!
-//! Servers do not know the deny lists of each other's members. Say A and B have only members that
-//! are denied a job, and C has one that may have it. A and B must not pass the job back and forth,
-//! and must stop if C's member leaves. So each server that sends a redirected message adds itself
-//! to the message's *trail*.
+//! Servers do not know the deny lists of each other's members, nor which links have failed. Say A
+//! and B have only members that are denied a job, and C has one that may have it. A and B must not
+//! pass the job back and forth, and must stop if C's member leaves. So each server that sends a
+//! redirected message adds itself to the message's *trail*.
+//!
+//! A shard knows the links of other shards and servers only by their leaf node cluster, or not at
+//! all. So the trail also lists the cluster at the other end of each leaf node connection that the
+//! message has come over, and the shard by which a stranded message leaves.
+//!
+//! A job may so return to where it was published, and must then still avoid two kinds of member.
+//! For these, the first copy already has a trail:
+//!
+//! - A publisher that has disabled echo, and is a member itself, lists its connection.
+//! - A job from a leaf node lists the cluster's leaf nodes when it crosses a gateway, so that the
+//!   isolated ones do not get it.
 //!
 //! The trail is the last word in the message's list of queue groups: [`PREFIX`], one letter for the
-//! [`Redirect`], and a [`Tag`] for each server. A release that does not know it takes it for a
-//! group without members.
-
-use ringmesh_base::subject::NameBuf;
+//! [`Redirect`], and a [`Tag`] for each place. A release that does not know it takes it for a group
+//! without members.
 
 use super::{Redirect, words};
 
 const PREFIX: &[u8] = b"_ringmesh_trail_";
-/// How often one server sends a message. This ends a circle of leaf node connections, whose peers
-/// have no tag.
-const SENDS_MAX: usize = 4;
+/// The longest trail. This ends every circle.
+pub(super) const TAGS_MAX: usize = 256;
 
-/// The end of a server's id, which is random.
+/// The name of a server, a cluster, a shard or a publisher in a trail.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tag([u8; 8]);
 
 impl Tag {
-    pub(super) fn of(server_id: &str) -> Self {
+    /// The end of a server's id, which is random.
+    pub(super) fn of_server(server_id: &str) -> Self {
         Self(server_id.as_bytes().last_chunk().copied().unwrap_or([b'_'; 8]))
+    }
+
+    /// The CRC-32C of a name, as letters that no server id has.
+    pub(super) fn of_name(name: &[u8]) -> Self {
+        let crc = crc_fast::crc32_iscsi(name);
+        Self(std::array::from_fn(|at| b'a' + (crc >> (4 * at)).to_le_bytes()[0] % 16))
+    }
+
+    /// A numbered part of this place, such as a shard of a server.
+    pub(super) fn part(self, number: u64) -> Self {
+        Self::of_name([self.0, number.to_le_bytes()].as_flattened())
+    }
+
+    /// The peers of this server's or cluster's leaf node connections, taken together.
+    pub(super) fn peers(self) -> Self {
+        Self::of_name(&self.0)
     }
 }
 
@@ -34,15 +59,28 @@ pub(crate) struct Trail<'a>(&'a [u8]);
 
 impl<'a> Trail<'a> {
     /// The trail in a list of queue groups. A group's name may look like one, but precedes it.
-    pub(super) fn among(groups: &'a [u8]) -> Self {
-        Self(words(groups).filter(|word| is_trail(word)).last().unwrap_or_default())
+    pub(super) fn among(groups: &'a [u8]) -> Option<Self> {
+        words(groups).filter(|word| is_trail(word)).last().map(Self)
+    }
+
+    /// Replaces `word` with a trail.
+    pub(super) fn encode(word: &mut Vec<u8>, redirect: Redirect, tags: impl Iterator<Item = Tag>) {
+        word.clear();
+        word.extend_from_slice(PREFIX);
+        word.push(match redirect {
+            Redirect::No => b'N',
+            Redirect::Open => b'O',
+            Redirect::Stranded => b'S',
+            Redirect::Closed => b'C',
+        });
+        word.extend(tags.flat_map(|tag| tag.0));
     }
 
     pub(crate) const fn as_bytes(self) -> &'a [u8] {
         self.0
     }
 
-    /// How far the sender lets the message go.
+    /// How far the sender lets a redirected message go.
     pub(super) fn redirect(self) -> Redirect {
         match self.0.get(PREFIX.len()) {
             Some(b'O') => Redirect::Open,
@@ -51,31 +89,15 @@ impl<'a> Trail<'a> {
         }
     }
 
-    /// How often a server has sent the message.
-    pub(super) fn visits(self, server: Tag) -> usize {
-        self.tags().as_chunks().0.iter().filter(|tag| Tag(**tag) == server).count()
+    /// Whether another server has redirected the message.
+    pub(super) fn is_redirected(self) -> bool {
+        self.0.get(PREFIX.len()).is_some_and(|letter| *letter != b'N')
     }
 
-    /// Whether a server has sent the message twice, so that the search for a better member has been
-    /// in vain.
-    pub(super) fn has_repeat(self) -> bool {
-        self.tags().as_chunks().0.iter().any(|tag| self.visits(Tag(*tag)) > 1)
-    }
-
-    /// The trail with which `server` sends the message; `None` if it has gone far enough.
-    pub(super) fn extended(self, server: Tag, redirect: Redirect) -> Option<NameBuf> {
-        let letter: &[u8] = match redirect {
-            Redirect::No | Redirect::Open => b"O",
-            Redirect::Stranded => b"S",
-            Redirect::Closed => b"C",
-        };
-        let word = [PREFIX, letter, self.tags(), &server.0].concat();
-        NameBuf::new(word).ok().filter(|_| self.visits(server) < SENDS_MAX)
-    }
-
-    /// The tags, without an incomplete one, which would shift all that follow.
-    fn tags(self) -> &'a [u8] {
-        self.0.get(PREFIX.len() + 1..).unwrap_or_default().as_chunks::<8>().0.as_flattened()
+    /// The tags, oldest first, without an incomplete one, which would shift all that follow.
+    pub(super) fn tags(self) -> impl Iterator<Item = Tag> + Clone {
+        let tags = self.0.get(PREFIX.len() + 1..).unwrap_or_default();
+        tags.as_chunks().0.iter().take(TAGS_MAX).copied().map(Tag)
     }
 }
 
@@ -90,25 +112,15 @@ mod tests {
 
     #[test]
     fn the_format_is_stable() {
-        let [a, b] = ["NAAAAAAAAA", "NBBBBBBBBB"].map(Tag::of);
-        let first = Trail::among(b"workers").extended(a, Redirect::Stranded).unwrap();
-        assert_eq!(first.as_bytes(), b"_ringmesh_trail_SAAAAAAAA");
-        assert_eq!(Trail::among(&first).redirect(), Redirect::Stranded);
-        let second = Trail::among(&first).extended(b, Redirect::Open).unwrap();
-        assert_eq!(second.as_bytes(), b"_ringmesh_trail_OAAAAAAAABBBBBBBB");
-        assert_eq!(Trail::among(b"workers").redirect(), Redirect::Closed);
-    }
-
-    #[test]
-    fn a_message_ends_whatever_trail_it_came_with() {
-        let own = Tag::of("NAAAAAAAAA");
-        for start in ["", "_ringmesh_trail_", "_ringmesh_trail_Sxyz", "_ringmesh_trail_?AAAAAAA"] {
-            let mut word = start.as_bytes().to_vec();
-            for _ in 0..SENDS_MAX {
-                let groups = [b"_ringmesh_trail_group ", &word[..]].concat();
-                word = Trail::among(&groups).extended(own, Redirect::Open).unwrap().to_vec();
-            }
-            assert!(Trail::among(&word).extended(own, Redirect::Open).is_none(), "{start}");
-        }
+        let tags = [Tag::of_name(b"123456789"), Tag::of_server("NAAAAAAAAA")];
+        let mut word = Vec::new();
+        Trail::encode(&mut word, Redirect::Stranded, tags.into_iter());
+        // The check value of CRC-32C is e3069283.
+        assert_eq!(word, b"_ringmesh_trail_SdicjgadoAAAAAAAA");
+        let groups = [b"_ringmesh_trail_group ", &word[..], b"xyz"].concat();
+        let trail = Trail::among(&groups).unwrap();
+        assert_eq!(trail.redirect(), Redirect::Stranded);
+        assert!(trail.tags().eq(tags));
+        assert_eq!(Trail::default().redirect(), Redirect::Closed);
     }
 }

@@ -307,6 +307,12 @@ impl Groups {
         Some(&self.shared.as_ref()?.entry(chosen.entry()?).key.subject)
     }
 
+    /// Whether a local client is a member of a queue group.
+    pub(crate) fn has_client(&self, queue: &QueueMatch, client: ConnSlot) -> bool {
+        let mut all = queue.lists.groups.iter().map(|group| &self.groups[*group as usize].members);
+        all.any(|members| members.client_weight(Some(client)) < members.client_weight(None))
+    }
+
     /// The members of a queue group that are not local clients, in no order.
     pub fn others(&self, queue: &QueueMatch) -> impl Iterator<Item = Member> {
         let groups = queue.lists.groups.iter().map(|group| &self.groups[*group as usize]);

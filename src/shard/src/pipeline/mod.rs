@@ -188,7 +188,13 @@ impl Pipeline<'_> {
             self.conns.note_ack(slot, message, self.cx.now);
         }
         // A stranded job returns under the subject that our mappings have given it.
-        let (mapped, has_mapping) = if stages.maps && !message.origin.is_stranded() {
+        let skips_mappings = stages.maps && message.origin.is_stranded();
+        if skips_mappings && self.routing.router.is_mapped_away(message) {
+            self.routing.router.send_back(&mut self.conns.links, message);
+            self.finish_ingest(sender, ShardSet::NONE);
+            return Ingested::Dropped;
+        }
+        let (mapped, has_mapping) = if stages.maps && !skips_mappings {
             self.map_subject(sender, original_subject)
         } else {
             (None, false)

@@ -384,6 +384,27 @@ fn denied_queue_message_goes_to_each_server_twice_at_most() {
     }
 }
 
+#[test]
+fn a_stranded_message_ends_when_its_trail_is_full() {
+    let mut shard = Shard::new(7);
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    link.kind = LinkKind::Route(RouteLink { is_ringmesh: true, ..RouteLink::default() });
+    let route = ConnSlot::of(shard.links.insert(link));
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(route), key, 1);
+    for tags in 0..2 * super::trail::TAGS_MAX {
+        let groups = [GROUP, b" _ringmesh_trail_S", &b"STRANGER".repeat(tags), b"xyz"].concat();
+        let message = message(Origin::Gateway { groups: &groups, is_redirected: true });
+        shard.router.redirect(&mut shard.links, &message, valid::name(GROUP), ShardId(0));
+    }
+    // This server adds itself and its shard.
+    assert!(shard.received().eq([super::trail::TAGS_MAX as u64 - 1]));
+}
+
 /// A leaf node link with these permissions.
 fn leaf(rules: Rules) -> Link {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
