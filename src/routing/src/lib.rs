@@ -2,7 +2,7 @@
 //!
 //! Each shard has its own [`Router`](router::Router), [`LinkTable`](outbound::LinkTable) and
 //! [`Mailboxes`](mailbox::Mailboxes), and all read one [`InterestIndex`](sublist::InterestIndex),
-//! so matching and fan-out take no locks.
+//! so matching and fan-out wait for no lock.
 //!
 //! For example, a client of shard 0 publishes to `orders.new`. The router of shard 0 matches the
 //! subject, and finds a subscriber of its own and the interest of shard 1. The router appends a
@@ -50,8 +50,8 @@
 //! - A message from a route is not forwarded to other routes, and a message from another shard is
 //!   not forwarded to further shards. The exception is a queue group message whose member has left:
 //!   it is sent on to another member.
-//! - Everything that one shard sends to another shares one queue, and the index changes at once.
-//!   So a message never overtakes earlier interest.
+//! - Everything that one shard sends to another shares one queue, and a subscriber enters the index
+//!   at once. So a message never overtakes earlier interest.
 //! - Hash tables and the choice of queue group members are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]

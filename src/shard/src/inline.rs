@@ -27,7 +27,7 @@
 //! - **No lock is held during a send.** A send wakes a client, which often takes the sender's CPU.
 //! - **An inline turn cannot block**, or a hung disk or a reload on one shard would stop the
 //!   clients of another shard. See [`Turn::Inline`] for what it leaves out. The only lock that it
-//!   may wait for is a bucket's in the interest index, whose holder does no I/O.
+//!   may wait for is one of the interest index, whose holder does no I/O.
 //! - **A parked engine has no `Try` send in its ring.** A sleeping ring does not report such a
 //!   send, so further output for its connection would wait. A shard that parks therefore makes its
 //!   own sends directly too.

@@ -324,14 +324,20 @@ fn paused_connections_resume_in_rotation() {
 /// The new filter is too long for the index, and waits in the mailbox behind queue subscriptions.
 #[test]
 fn an_unsubscription_does_not_overtake_its_replacement() {
-    let mut bench = Bench::new(2, 2);
+    let mut bench = Bench::new(2, 3);
     let long = ["a"; 20].join(".");
+    bench.send(2, "SUB c 1\r\n");
     bench.send(0, "SUB a.> 1\r\n");
     let queued =
         (100..500).map(|sid| format!("SUB b.{sid} q {sid}\r\n")).collect::<Vec<_>>().concat();
     bench.peers[0].send(format!("{queued}SUB {long} 2\r\nUNSUB 1\r\n").as_bytes());
     bench.turn_only(0, 100);
+    // A neighbour's removal is deferred too, so its PONG must wait.
+    bench.peers[2].send(b"UNSUB 1\r\nPING\r\n");
+    bench.turn_only(0, 10);
+    assert_eq!(bench.peers[2].take(), b"");
     bench.send(1, &format!("PUB {long} 0\r\n\r\n"));
+    bench.await_pong(2);
     assert_eq!(bench.send(0, ""), format!("MSG {long} 2 0\r\n\r\n"));
     bench.send(1, "PUB a.b 0\r\n\r\n");
     assert_eq!(bench.count(1, |report| report.counters.mailbox_out_msgs), 1);

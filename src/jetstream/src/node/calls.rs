@@ -329,8 +329,8 @@ impl Calls {
     ) {
         let Some(mut active) = self.take(id) else { return };
         active.is_in_doubt |= outcome == Outcome::Unavailable;
-        // Only the leader answers `Done` or `Proceed`, so remember it for the next call. Any other
-        // outcome casts doubt on the leader that we remember.
+        // The leader answers `Done` or `Proceed`, or else a stranded replica in its place. Remember
+        // it for the next call. Any other outcome casts doubt on the leader that we remember.
         let is_served = matches!(outcome, Outcome::Done(_) | Outcome::Proceed(..));
         if is_served
             && let (Method::Describe(_), Some((shard, _))) = (&active.call.method, active.sent)

@@ -110,5 +110,5 @@ const SLACK: Duration = Duration::from_millis(10);
 const ANY_SUBJECT: &[u8] = b"";
 /// The key of a put that concerns other subjects than its own.
 const EVERY_SUBJECT: &[u8] = b">";
-/// With puts to 1,000 subjects a second, 1.5 % of the other gets collide.
+/// With puts to 1,000 subjects a second, 3 % of the other gets collide.
 const SLOTS: usize = 1 << 16;

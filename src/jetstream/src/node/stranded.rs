@@ -48,11 +48,15 @@ pub(super) fn respond(group: GroupId, message: &Delivered, ctx: &Context) -> Opt
     let definition =
         index::decode(ctx.node.hosted(group)?).filter(|stream| !stream.is_restoring)?;
     let state = replica_state(ctx.node.partition(group)?, definition.config.storage);
-    Some(json_response(&json!({
+    let mut info = json!({
         "config": definition.config.with_server_metadata(),
         "created": Stamp(definition.created),
         "state": state,
         "cluster": view::cluster_info(group, None, ctx),
         "ts": Stamp(ctx.streams.core.date()),
-    })))
+    });
+    if !ctx.options().domain.is_empty() {
+        info["domain"] = json!(ctx.options().domain);
+    }
+    Some(json_response(&info))
 }

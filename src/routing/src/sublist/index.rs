@@ -2,7 +2,8 @@
 //!
 //! It answers one question: which other shards have a plain subscriber for this subject, among
 //! their clients or behind their routes? A shard writes its own changes, and the others read them
-//! without a lock. So a subscription costs the same however many shards there are, and wakes none.
+//! without waiting. So a subscription costs the same however many shards there are, and wakes none.
+//! While one of the tables is resized, its readers help with the buckets that nobody has locked.
 //!
 //! The index stores only 64-bit hashes, keyed by a secret. A filter has one entry for itself, and
 //! one for each `*` that further tokens follow:
@@ -51,7 +52,10 @@ pub struct InterestIndex {
 }
 
 /// The sources that have an entry, each with its number of subscribers. None is zero.
-type Counts = SmallVec<[(Source, u32); 2]>;
+///
+/// Only the writer that has locked the entry uses the numbers. It changes them in place, because a
+/// replaced entry lengthens the searches of its bucket until it has been collected.
+type Counts = SmallVec<[(Source, AtomicU32); 2]>;
 
 /// Who has entered a filter.
 pub(crate) type Source = (ShardId, Role);
@@ -73,6 +77,9 @@ pub(crate) enum Role {
 #[repr(align(128))]
 struct Stripe {
     version: AtomicU64,
+    /// The changes that are under way. They may show before the version has grown, and a shard that
+    /// has [seen](ShardIndex::contains) a subscriber must not miss it in a cached result.
+    writers: AtomicU32,
     /// Bit `n` says that some filter has had `*` as its token `n`, and bit `TOKENS_MAX + n` says so
     /// of `>`. Searches skip the other positions.
     wildcards: AtomicU32,
@@ -120,15 +127,20 @@ impl InterestIndex {
             Entry::Occupied(entry) => entry,
             Entry::Vacant(entry) => {
                 let count = u32::try_from(change).ok().filter(|count| *count > 0)?;
-                entry.insert_entry(smallvec![(source, count)]);
+                entry.insert_entry(smallvec![(source, count.into())]);
                 return Some(ShardSet::NONE);
             }
         };
-        let mut counts = entry.get().clone();
-        let position = counts.iter().position(|(known, _)| *known == source);
-        let before = position.map_or(0, |at| counts.swap_remove(at).1);
+        let own = entry.get().iter().find(|(known, _)| *known == source).map(|(_, count)| count);
+        let before = own.map_or(0, |count| count.load(Ordering::Relaxed));
         let after = before.saturating_add_signed(change);
-        counts.extend((after > 0).then_some((source, after)));
+        if (before == 0) == (after == 0) {
+            own?.store(after, Ordering::Relaxed);
+            return None;
+        }
+        let others = entry.get().iter().filter(|(known, _)| *known != source);
+        let others = others.map(|(known, count)| (*known, count.load(Ordering::Relaxed).into()));
+        let counts: Counts = others.chain((after > 0).then_some((source, after.into()))).collect();
         let waiting = counts.iter().filter(|((_, role), _)| *role == Role::Waiting);
         let waiting = waiting.map(|((shard, _), _)| *shard).collect();
         if counts.is_empty() {
@@ -136,7 +148,7 @@ impl InterestIndex {
         } else {
             entry.update(counts)
         }
-        ((before == 0) != (after == 0)).then_some(waiting)
+        Some(waiting)
     }
 }
 
@@ -204,16 +216,19 @@ impl ShardIndex {
                 self.index.count(prefix, source, change);
             }
         }
-        let waiting = self.index.count(prefix.with(Prefix::END), source, change);
-        let Some(waiting) = waiting.filter(|_| source.1 != Role::Waiting) else {
-            return ShardSet::NONE;
-        };
         let stripe = self.stripe(account);
         if wildcards != 0 {
             stripe.wildcards.fetch_or(wildcards, Ordering::Relaxed);
         }
-        stripe.version.fetch_add(1, Ordering::Release);
-        if change > 0 { waiting } else { ShardSet::NONE }
+        // The entry's own release store publishes this count.
+        stripe.writers.fetch_add(1, Ordering::Relaxed);
+        let waiting = self.index.count(prefix.with(Prefix::END), source, change);
+        let waiting = waiting.filter(|_| source.1 != Role::Waiting);
+        if waiting.is_some() {
+            stripe.version.fetch_add(1, Ordering::Release);
+        }
+        stripe.writers.fetch_sub(1, Ordering::Release);
+        waiting.filter(|_| change > 0).unwrap_or_default()
     }
 
     /// Whether another shard has a subscriber with exactly this filter.
@@ -254,7 +269,8 @@ impl Reader {
     /// Whether no filter has changed since `found` was computed.
     #[inline]
     pub(super) fn is_current(&self, found: &Found) -> bool {
-        found.version == self.index.version(self.account)
+        self.index.stripe(self.account).writers.load(Ordering::Acquire) == 0
+            && found.version == self.index.version(self.account)
     }
 
     /// Searches for `subject` again. Returns whether the same sources match, and the number of

@@ -24,6 +24,13 @@ use crate::drivers::Subscriptions;
 #[derive(Default)]
 pub(crate) struct Unread(Arc<()>);
 
+impl Unread {
+    /// Whether the next change of the index may be deferred.
+    pub(super) fn is_pending(&mut self) -> bool {
+        Arc::get_mut(&mut self.0).is_none()
+    }
+}
+
 impl Subscriptions<'_> {
     /// Notes that new interest has just been posted, which the index must not overtake.
     pub(super) fn mark_unread(&mut self) {
@@ -34,11 +41,11 @@ impl Subscriptions<'_> {
 
     /// Enters a change of [indexed](ringmesh_routing::router::Router::is_indexed) interest.
     pub(super) fn index(&mut self, side: Side, key: InterestKey<'_>, change: i32) {
-        let unread = &mut self.routing.unread.0;
-        if Arc::get_mut(unread).is_some() || (change > 0 && !self.routing.router.has_fence(key)) {
+        let unread = &mut self.routing.unread;
+        if !unread.is_pending() || (change > 0 && !self.routing.router.has_fence(key)) {
             return self.apply_to_index(self.cx.mail.shard, side, key, change);
         }
-        let unread = (change > 0).then(|| Arc::clone(unread));
+        let unread = (change > 0).then(|| Arc::clone(&unread.0));
         let deferred = Arc::new(IndexChange { side, key: key.share(), change, unread });
         self.flow.backpressure.note_interest();
         let message = || ShardMessage::IndexChange(Arc::clone(&deferred));

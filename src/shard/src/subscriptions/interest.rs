@@ -45,12 +45,13 @@ impl Subscriptions<'_> {
     /// Propagates an interest change of this shard's clients. Returns the shards that must have
     /// caught up with their mailboxes before the client gets its next PONG.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
+        let may_defer = self.routing.unread.is_pending();
         let others = self.share(Side::Clients, key, change);
         // Without other shards to tell and without routes, only leaf nodes and gateways can need to
         // know.
         if others.is_empty() && !self.cx.options.routes.enabled {
             self.update_total_interest(key, change, InterestSource::Clients);
-            return ShardSet::NONE;
+            return if may_defer { self.cx.mail.others() } else { ShardSet::NONE };
         }
         let shared = key.share();
         self.update_total_interest(&shared, change, InterestSource::Clients);

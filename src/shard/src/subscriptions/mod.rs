@@ -1,7 +1,7 @@
 //! Subscriptions, interest propagation, and the PING barriers that wait for it.
 //!
 //! A client may subscribe, flush, and then tell a client of another shard to publish. That message
-//! must not overtake the subscription. A change of the interest index shows at once. But if a
+//! must not overtake the subscription. Most changes of the interest index show at once. But if a
 //! client's operations have posted to other shards, its PING makes the shard post a barrier to
 //! those shards. The PONG waits until they have all acknowledged the barrier. The mailboxes between
 //! shards are FIFO, so by then those shards have processed the earlier operations. With
