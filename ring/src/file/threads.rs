@@ -256,15 +256,21 @@ impl Sleeper {
     /// Waits to be woken, and trims the thread's heap if that takes long. The allocator gives each
     /// thread its own pages. Shards free the blocks in those pages, but only this thread can return
     /// the pages to the kernel. Without the trim, the server's memory would grow for hours.
+    ///
+    /// A queue can hold a block that was read here until its stalled client is closed, so a second
+    /// trim follows much later.
     fn sleep(&self) {
-        let (mut is_woken, _) = self
-            .changed
-            .wait_timeout_while(lock(&self.is_woken), TRIM_INTERVAL, |is_woken| !*is_woken)
-            .unwrap_or_else(PoisonError::into_inner);
-        if !*is_woken {
-            drop(is_woken);
-            trim_heap(FreePages::Unused);
-            is_woken = lock(&self.is_woken);
+        let mut is_woken = lock(&self.is_woken);
+        for interval in [TRIM_INTERVAL, 45 * TRIM_INTERVAL] {
+            (is_woken, _) = self
+                .changed
+                .wait_timeout_while(is_woken, interval, |is_woken| !*is_woken)
+                .unwrap_or_else(PoisonError::into_inner);
+            if !*is_woken {
+                drop(is_woken);
+                trim_heap(FreePages::Unused);
+                is_woken = lock(&self.is_woken);
+            }
         }
         while !std::mem::take(&mut *is_woken) {
             is_woken = self.changed.wait(is_woken).unwrap_or_else(PoisonError::into_inner);

@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn shared_bodies_keep_their_place_count_in_full_and_are_not_copied() {
-        let long = [b'a', b'b'].map(|fill| Bytes::from(vec![fill; 20_000]));
+        let long = b"ab".map(|fill| Bytes::from(vec![fill; 20_000]));
         let [first, second] = long.each_ref().map(Body::Shared);
         let bodies = [first, Body::Borrowed(b"short\r\n"), second];
         let to = Destination::response(AccountId::GLOBAL, b"inbox");

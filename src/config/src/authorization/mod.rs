@@ -241,7 +241,7 @@ fn connection_types(node: &Node) -> Result<ConnectionTypes, ConfigError> {
     const CONTEXT: &str = "error parsing allowed connection types: expected a string";
     let name = |node: &Node| match &node.value {
         Value::Text(name) => Ok(name.to_uppercase()),
-        _ => Err(node.wrong_kind(&format!("{CONTEXT}"))),
+        _ => Err(node.wrong_kind(CONTEXT)),
     };
     let names = match &node.value {
         Value::Text(name) => vec![name.to_uppercase()],

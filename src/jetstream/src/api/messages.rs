@@ -513,10 +513,12 @@ impl Stream {
         progress: Option<(u64, u64)>,
     ) -> Encoded {
         let Meta { subject, seq, .. } = found.stored;
-        let is_long = found.body.len() >= ADOPTED_BYTES_MIN;
+        // A queue keeps a long response's whole buffer, and counts only its length.
+        let len = if no_headers { found.payload().len() } else { found.body.len() };
+        let is_long = len >= ADOPTED_BYTES_MIN;
         let mut body = if is_long { Vec::new() } else { std::mem::take(scratch) };
         body.clear();
-        body.reserve(found.body.len() + self.config.name.len() + subject.len() + 256);
+        body.reserve(len + self.config.name.len() + subject.len() + 256);
         let mut header_len = 0;
         if !no_headers {
             header_len = extend_headers(&mut body, found.headers(), |lines| {
