@@ -113,13 +113,13 @@ fn read_again(current: &Loaded, path: &str) -> Result<Loaded, String> {
     let named = file.reader.settings.server_name.clone().filter(|name| !name.is_empty());
     let keeps_list = keep_user_list(&current.options, &mut file.reader.settings);
     let mut loaded = finish_file(path, file, &current.flags, current.environment)?;
+    let has_lost_users = has_lost_users(&current.options, &loaded.options);
+    loaded.options.authorization.has_lost_users = has_lost_users;
     if keeps_list && loaded.options.admits_no_client() {
         let warning = "warning: the file has no \"users\" any more, so the next start will admit \
                        everybody: write users: [] to keep the server closed";
         loaded.warnings.push(warning.to_owned());
     }
-    let has_lost_users = has_lost_users(&current.options, &loaded.options);
-    loaded.options.authorization.has_lost_users = has_lost_users;
     if has_lost_users && has_certificate_login(&loaded.options) {
         let warning = "warning: no user is left, so the next start will admit every client with a \
                        certificate: use verify_and_map to keep the server closed";

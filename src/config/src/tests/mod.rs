@@ -747,6 +747,27 @@ fn no_auth_user_is_removable_only_with_its_user() {
 }
 
 #[test]
+fn a_reload_without_users_warns_of_a_listener_that_needs_no_certificate() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().display().to_string();
+    let pem = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(pem.path(), certificate_and_key()).unwrap();
+    let pem_path = pem.path().display();
+    let listeners = format!(
+        "tls {{ cert_file: '{pem_path}', key_file: '{pem_path}', verify: true }}\n\
+         websocket {{ port: 8080, no_tls: true }}"
+    );
+    let write = |users: &str| {
+        std::fs::write(&path, format!("authorization {{ {users} }}\n{listeners}")).unwrap();
+    };
+    write("users: [{ user: ann, password: p }]");
+    let loaded = cluster::load_as_nats_server(&path);
+    write("");
+    let warnings = reload(&loaded).unwrap().loaded.warnings;
+    assert!(warnings.iter().any(|text| text.contains("will admit everybody")), "{warnings:?}");
+}
+
+#[test]
 fn flags_win_over_the_file_at_every_reload() {
     let args = &["-D=false", "-n", "n", "-p", "5"];
     assert_eq!(reloaded(args, "debug: off", "debug: on\nport: 9\nserver_name: n"), Ok(Vec::new()));
