@@ -288,9 +288,11 @@ pub(super) fn create(
             let consumer = &stream.consumers[slot];
             if *consumer.config == config {
                 // Every MQTT client that returns repeats this request. Its response waits for a new
-                // barrier only if an unacknowledged delivery may be on its way to the previous
-                // connection, whose shard must return that message before newer ones are sent.
+                // barrier only if a delivery may go to the previous connection: one that is on its
+                // way, which that shard must return before newer ones are sent, or a new one while
+                // the end of that connection's subscription has yet to arrive here.
                 if consumer.state.pending_count() == 0
+                    && !consumer.has_push_interest(&**bus, stream.account)
                     && let Some(reply) = &request.message.reply
                 {
                     bus.begin_barrier(request.message.account, reply);

@@ -38,7 +38,10 @@ fn a_consumer_waits_for_other_servers_only_after_a_subscription_or_a_delivery() 
     let waits_for_c = |cluster: &mut Cluster, stream: &str, name: &str| {
         let (from, to) = (cluster.world.machines[2].ip, cluster.world.machines[1].ip);
         cluster.world.sim.world().partition_one_way(from, to);
-        let config = json!({ "durable_name": name, "ack_policy": "explicit" });
+        let mut config = json!({ "durable_name": name, "ack_policy": "explicit" });
+        if name == "PUSH" {
+            config["deliver_subject"] = json!("deliver");
+        }
         let body = json!({ "stream_name": stream, "config": config });
         let began = cluster.world.now();
         let response =
@@ -52,6 +55,12 @@ fn a_consumer_waits_for_other_servers_only_after_a_subscription_or_a_delivery() 
     assert!(!waits_for_c(&mut cluster, "S", "SECOND"));
     assert!(!waits_for_c(&mut cluster, "S", "FIRST"));
     assert!(waits_for_c(&mut cluster, "T", "FIRST"));
+    cluster.put_durable("T", "PUSH", json!({ "deliver_subject": "deliver" }));
+    assert!(!waits_for_c(&mut cluster, "T", "PUSH"));
+    // The subscriber may be a client that has just left `c`.
+    cluster.subscribe(("app", 2), "deliver");
+    cluster.run_for(PROPAGATION);
+    assert!(waits_for_c(&mut cluster, "T", "PUSH"));
     cluster.store("S", 1, "x");
     cluster.request(APP, &api("CONSUMER.MSG.NEXT.S.FIRST", &json!(1)));
     assert!(waits_for_c(&mut cluster, "S", "FIRST"));
