@@ -8,7 +8,8 @@
 //!    has committed and is durable in the WAL, and the partition's segments are synced.
 //! 2. *Assembling*: the captures that are ready become one transaction.
 //! 3. *Writing*: a worker thread writes the subject index, and then appends the transaction to the
-//!    manifest. That publishes the captures.
+//!    manifest. That publishes the captures. A transaction that removes a partition first waits
+//!    until the WAL has synced the removal.
 //! 4. *Finishing*: each partition is told the outcome.
 //!
 //! A partition without a quorum must not hold up the others. If A and B are captured and only A's
@@ -88,6 +89,8 @@ enum Phase {
     Idle,
     Collecting(Collection),
     Assembling(Box<Assembly>),
+    /// The transaction waits for this WAL record; see [`Checkpointer::may_write`].
+    Syncing(u64, Box<(Transaction, Writer)>, Box<Publication>),
     Writing(Task<Outcome>, Box<Publication>),
     Finishing(Box<Publication>),
 }
@@ -214,6 +217,14 @@ impl Checkpointer {
                     }
                     self.write(*assembly, members, conditions.needs_scrub)
                 }
+                Phase::Syncing(record, work, publication) => {
+                    if !self.may_write(record) {
+                        self.phase = Phase::Syncing(record, work, publication);
+                        return None;
+                    }
+                    let (transaction, writer) = *work;
+                    Phase::Writing(self.spawn(transaction, writer), publication)
+                }
                 Phase::Writing(task, mut publication) => {
                     let Some(result) = task.take() else {
                         self.phase = Phase::Writing(task, publication);
@@ -241,6 +252,7 @@ impl Checkpointer {
             Phase::Collecting(collection) => {
                 Some(collection.deadline).filter(|at| *at > self.io.now())
             }
+            Phase::Syncing(record, ..) => self.may_write(*record).then_some(Time::ZERO),
             Phase::Writing(task, _) => task.is_done().then_some(Time::ZERO),
             Phase::Assembling(_) | Phase::Finishing(_) => Some(Time::ZERO),
             Phase::Idle => None,
@@ -343,7 +355,7 @@ impl Checkpointer {
         assembly.remaining.is_empty()
     }
 
-    /// Hands the transaction to a worker thread, unless there is nothing to write.
+    /// Completes the transaction for a worker thread, unless there is nothing to write.
     fn write(&mut self, assembly: Assembly, members: &Members, needs_scrub: bool) -> Phase {
         let Assembly { first_needed, mut updates, images, tables, frozen, mut publication, .. } =
             assembly;
@@ -368,10 +380,12 @@ impl Checkpointer {
             publication.report.erased.insert(0, (log.clone(), log.erasures().requested));
         }
         publication.report.has_removals = !publication.removed.is_empty();
-        if publication.report.has_removals {
-            // A replay that found a partition's creation without its removal would bring it back.
+        let awaited = if publication.report.has_removals {
             self.wal.request_sync();
-        }
+            self.wal.next_record() - 1
+        } else {
+            0
+        };
         publication.is_rewrite = std::mem::take(&mut self.needs_rewrite);
         let shard = &mut publication.shard;
         let needs_rewrite = publication.is_rewrite;
@@ -392,16 +406,28 @@ impl Checkpointer {
         }
         let transaction =
             Transaction { shard: shard.clone(), updates, images, tables, needs_rewrite };
-        let manifest = self.manifest.clone();
         let writer = self.subjects.begin_checkpoint(frozen);
-        let task = self.io.spawn(Queue::Long, move |fs| {
+        Phase::Syncing(awaited, Box::new((transaction, writer)), Box::new(publication))
+    }
+
+    /// Whether a transaction may be written whose removals the WAL has up to `record`.
+    ///
+    /// Another partition can keep the WAL from before a removed partition's creation. A replay that
+    /// found the creation without the removal would bring the partition back, without its files.
+    /// But a WAL that is out of space may need the room of those very files.
+    fn may_write(&self, record: u64) -> bool {
+        record <= self.wal.durable_record() || self.wal.is_out_of_space()
+    }
+
+    fn spawn(&self, transaction: Transaction, writer: Writer) -> Task<Outcome> {
+        let manifest = self.manifest.clone();
+        self.io.spawn(Queue::Long, move |fs| {
             transaction.run(
                 fs,
                 writer,
                 &mut manifest.lock().unwrap_or_else(PoisonError::into_inner),
             )
-        });
-        Phase::Writing(task, Box::new(publication))
+        })
     }
 
     fn on_written(&mut self, publication: &mut Publication, result: Result<Outcome>) {
@@ -433,7 +459,11 @@ impl Checkpointer {
     /// Whether a requested rewrite has not been completed.
     pub(super) const fn is_rewriting(&self) -> bool {
         self.needs_rewrite
-            || matches!(&self.phase, Phase::Writing(_, publication) if publication.is_rewrite)
+            || matches!(
+                &self.phase,
+                Phase::Syncing(.., publication) | Phase::Writing(_, publication)
+                    if publication.is_rewrite
+            )
     }
 
     /// Whether a removal waits for a checkpoint.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use ringmesh_ring::Time;
+use ringmesh_ring::file::Disk;
 use ringmesh_ring::sim::SimDisk;
+use ringmesh_ring::{Op, Time};
 
-use super::{A, B, Server};
+use super::{A, B, Server, append, propose};
 use crate::{Health, Options, PartitionId};
 
 fn syncs_of(server: &mut Server, act: impl FnOnce(&mut Server)) -> u64 {
@@ -107,4 +108,59 @@ fn a_full_disk_and_a_shutdown_do_not_wait_for_further_removals() {
         server.run();
         assert_eq!(server.bytes("segments/"), 0, "full: {is_full}");
     }
+}
+
+#[test]
+fn a_removed_partition_keeps_its_files_until_the_wal_has_the_removal() {
+    let options = Options { refuses_missing_data: true, ..Options::tiny("/store".into(), 1) };
+    let mut server = Server::with(options, 1);
+    // An entry that never commits keeps the WAL from before the creation of `A`.
+    let neighbour = server.create(B);
+    append(&neighbour, b"uncommitted");
+    propose(&neighbour);
+    let partition = server.create(A);
+    (0..3).for_each(|_| server.publish(&partition, &vec![7; 20_000]));
+    server.wait(Duration::from_secs(1));
+
+    let Server { disk, stores, now, .. } = &mut server;
+    let store = &mut stores[0];
+    store.remove(A);
+    store.durable.as_ref().unwrap().wal.request_sync();
+    let mut hung = Vec::new();
+    store.take_ops(*now, &mut hung);
+    assert!(!hung.is_empty());
+    for _ in 0..100 {
+        *now = *now + Duration::from_millis(10);
+        store.end_turn(*now);
+        let mut ops = Vec::new();
+        store.take_ops(*now, &mut ops);
+        for (token, op) in ops {
+            let Op::File(op) = op else { panic!("a store submits only file operations") };
+            store.complete(token, disk.run(op));
+        }
+    }
+    server.restart();
+    assert_eq!(server.partition(A).totals().messages, 3);
+    assert_eq!(server.stores[0].damage(), []);
+}
+
+#[test]
+fn a_removal_frees_its_files_although_the_wal_is_out_of_space() {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    (0..50).for_each(|_| server.publish(&partition, &[7; 2000]));
+    server.wait(Duration::from_secs(5));
+    let filler = server.create(B);
+    while !server.stores[0].is_read_only() {
+        assert!(filler.totals().messages < 1000, "the WAL never runs out of room");
+        server.disk.set_free_space(Some(0));
+        append(&filler, &[0; 1500]);
+        server.commit(&filler);
+        server.wait(Duration::from_millis(50));
+    }
+    let files_of_a = format!("segments/{:016x}", A.0);
+    assert!(server.bytes(&files_of_a) > 0);
+    server.store(A).remove(A);
+    server.wait(Duration::from_secs(5));
+    assert_eq!(server.files(&files_of_a), []);
 }
