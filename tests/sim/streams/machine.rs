@@ -34,6 +34,8 @@ pub struct Machine {
     pub config: String,
     /// Replaces the memory from which JetStream's limits and `max_pending_total` follow.
     pub memory_bytes: Option<usize>,
+    /// Replaces the size of the WAL's files from the next start on.
+    pub wal_file_bytes: Option<u64>,
     /// The contents of its volume, while that is not mounted.
     unmounted: Option<StoreCopy>,
     sync_interval: Option<Duration>,
@@ -79,6 +81,7 @@ impl Machine {
             sync_interval: plan.sync_interval,
             crash_at: None,
             memory_bytes: None,
+            wal_file_bytes: None,
             unmounted: None,
             shards: rng.between(1, plan.shards_max),
             shards_max: plan.shards_max,
@@ -136,6 +139,8 @@ impl Machine {
         let options = ringmesh_storage::Options {
             sync_interval: self.sync_interval,
             refuses_missing_data: !self.faults.is_corrupt,
+            wal_file_bytes_min: self.wal_file_bytes.unwrap_or(tiny.wal_file_bytes_min),
+            wal_file_bytes_max: self.wal_file_bytes.unwrap_or(tiny.wal_file_bytes_max),
             ..tiny
         };
         if !self.faults.is_corrupt {

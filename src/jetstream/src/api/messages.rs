@@ -257,9 +257,22 @@ impl Stream {
             Some(params.seq)
         };
         let found = seq.map_or(Ok(None), |seq| messages.get(seq))?;
-        // To a get of the next message, "not found" would deny the later ones too.
-        let is_next = !params.next_by_subj.is_empty() || params.start_time.is_some();
-        Ok(found.filter(|meta| is_next || !self.log.is_overdue(meta, core.date())))
+        let Some(meta) = found.as_ref().filter(|meta| self.log.is_overdue(meta, core.date()))
+        else {
+            return Ok(found);
+        };
+        // "Not found" is the answer only if no live message can match instead.
+        let may_have_other = if params.last_by_subj.is_empty() {
+            !params.next_by_subj.is_empty() || params.start_time.is_some()
+        } else {
+            // With TTLs, an older message can outlive a newer one. Copies from another stream
+            // keep a TTL of `never` even if this stream allows none.
+            let config = &self.log.config;
+            (config.allow_msg_ttl || config.mirror.is_some() || !config.sources.is_empty())
+                && (subject::has_wildcard(params.last_by_subj.as_bytes())
+                    || messages.subject(&meta.subject)?.is_some_and(|state| state.count > 1))
+        };
+        Ok(found.filter(|_| may_have_other))
     }
 
     /// Responds to a direct get. For a batched get, this sends as much as it can and parks the

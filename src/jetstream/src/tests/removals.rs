@@ -153,9 +153,7 @@ fn a_purge_gets_more_memory_while_checkpoints_have_no_room() {
     }
     let bytes = server.process.store.stats().overlay_bytes;
     assert!((2 * BUDGET..3 * BUDGET).contains(&bytes), "{bytes}");
-    assert!(server.process.store.is_read_only());
     server.process.ring.disk().set_free_space(None);
     server.advance(SECOND);
-    assert!(!server.process.store.is_read_only());
     assert_eq!(server.seqs().len(), 10);
 }

@@ -332,8 +332,9 @@ impl Groups {
         store.set_unapplied_bytes(self.shard.durable_backlog.total());
         store.end_turn(now);
         self.shard.disk_room.renew(store);
-        let is_read_only = store.is_read_only();
-        if mem::replace(&mut self.shard.is_store_read_only, is_read_only) != is_read_only {
+        let (is_read_only, exhausted) = (store.is_read_only(), store.exhausted_partitions());
+        if self.shard.is_store_read_only != is_read_only || self.shard.exhausted != exhausted {
+            (self.shard.is_store_read_only, self.shard.exhausted) = (is_read_only, exhausted);
             self.wake_leaders();
         }
     }

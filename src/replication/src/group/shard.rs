@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use ringmesh_ring::Time;
+use ringmesh_storage::PartitionId;
 
 use super::disk_room::DiskRoom;
 use super::links::Links;
@@ -29,6 +30,9 @@ pub(super) struct Shard {
     pub(super) health: DiskHealth,
     /// See [`Store::is_read_only`](ringmesh_storage::Store::is_read_only).
     pub(super) is_store_read_only: bool,
+    /// See [`Store::exhausted_partitions`](ringmesh_storage::Store::exhausted_partitions). The
+    /// metadata is never among them, because it has no messages to remove.
+    pub(super) exhausted: BTreeSet<PartitionId>,
     pub(super) disk_room: DiskRoom,
     /// The server is shutting down.
     pub(super) is_shutting_down: bool,
@@ -72,6 +76,7 @@ impl Shard {
             logger: slog::Logger::root(slog::Discard, slog::o!()),
             health: DiskHealth::Ok,
             is_store_read_only: false,
+            exhausted: BTreeSet::new(),
             disk_room: DiskRoom::unlimited(),
             is_shutting_down: false,
             in_touch_until: Time::ZERO,

@@ -37,9 +37,10 @@ impl Partition {
     /// memory until a checkpoint, and a purge is much faster than checkpoints are.
     ///
     /// `Pending` means that the caller must wait for a checkpoint. `Ok(false)` means that there is
-    /// no room and that none will come, because the disk has failed or is read-only. A replicated
-    /// partition waits even then: it cannot serve without its log, and a follower may have logged a
-    /// whole purge that it has yet to apply.
+    /// no room and that none will come, because the disk has failed or is read-only, or the
+    /// partition is [exhausted](crate::Store::exhausted_partitions). A replicated partition waits
+    /// even then: it cannot serve without its log, and a follower may have logged a whole purge
+    /// that it has yet to apply.
     pub fn may_remove(&self) -> Result<bool, Pending> {
         self.state().may_remove()
     }

@@ -46,8 +46,6 @@ pub(super) struct Durable {
     pub(super) rotation: Rotation,
     pub(super) space: Space,
     pub(super) wal_room: WalRoom,
-    /// Removals have taken all their memory since checkpoints began to fail for lack of room.
-    pub(super) is_out_of_memory: bool,
     /// See [`Store::set_unapplied_bytes`](crate::Store::set_unapplied_bytes).
     pub(super) unapplied_bytes: u64,
     pub(super) watchdog: Watchdog,
@@ -102,7 +100,6 @@ impl Durable {
             rotation: Rotation::Done,
             space,
             wal_room: WalRoom::Available,
-            is_out_of_memory: false,
             wal_queue_bytes: options.wal_queue_bytes,
             unapplied_bytes: 0,
             watchdog: Watchdog::new(directory.stalled_stores.clone()),

@@ -260,11 +260,18 @@ impl Store {
 
     /// Whether the disk is so full that not even the WAL can be written, as when another program
     /// takes all space that becomes free. Nothing commits until there is room again. The log writes
-    /// so far stay queued until then. The store is also read-only while removals lack memory
-    /// because no checkpoint fits on the disk.
+    /// so far stay queued until then.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.durable.as_ref().is_some_and(|durable| durable.is_read_only())
+    }
+
+    /// The unreplicated partitions whose removals have run out of memory while no checkpoint fits
+    /// on the disk. Their reads would wait behind those removals, so the caller should serve them
+    /// as if the store were [read-only](Self::is_read_only). Other partitions are not affected.
+    #[must_use]
+    pub fn exhausted_partitions(&self) -> BTreeSet<PartitionId> {
+        self.durable.as_ref().map(|durable| durable.subjects.exhausted()).unwrap_or_default()
     }
 
     /// Whether even removals must pause, because the disk is full and a checkpoint is overdue.

@@ -4,9 +4,6 @@
 //! program can take every block that becomes free. Nothing then commits, and every response would
 //! wait behind the changes that are stuck. The store therefore reports that it is *read-only*, so
 //! that its caller can return to the committed state, and serve that.
-//!
-//! The same goes for a WAL that has room in its files, while no checkpoint fits on the disk. A
-//! large removal then runs out of memory, and its stream's reads would wait behind it.
 
 use std::time::Duration;
 
@@ -29,21 +26,8 @@ pub(super) enum WalRoom {
 }
 
 impl Durable {
-    pub(super) fn is_read_only(&self) -> bool {
-        self.failure.is_none()
-            && (matches!(self.wal_room, WalRoom::ReadOnly { .. })
-                || (self.is_out_of_memory && self.is_starved()))
-    }
-
-    /// Called after each checkpoint. A rollback frees the memory only until the same removals are
-    /// replayed, so the store stays read-only for as long as it is starved.
-    pub(super) fn track_memory(&mut self) {
-        if !self.is_starved() {
-            self.is_out_of_memory = false;
-        } else if !self.is_out_of_memory && self.subjects.is_exhausted() {
-            tracing::warn!("Storage serves only reads until its disk has room for a checkpoint");
-            self.is_out_of_memory = true;
-        }
+    pub(super) const fn is_read_only(&self) -> bool {
+        self.failure.is_none() && matches!(self.wal_room, WalRoom::ReadOnly { .. })
     }
 
     /// The WAL's retries schedule the turns for this.

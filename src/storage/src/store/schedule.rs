@@ -10,7 +10,8 @@
 //! - in a pause, if the checkpoint frees 8 MiB of segments, as after a purge, or if the subject
 //!   index has a merge to continue or a run to save;
 //! - on request, for example for a snapshot, an erasure or a shutdown;
-//! - for a removed partition, at most five times a second;
+//! - for a removed partition: at once on a full disk or in a shutdown, and otherwise at most five
+//!   times a second;
 //! - on a full disk, after 256 KiB of WAL growth, or at once if the checkpoint can free space;
 //! - in a pause on a full disk, if the last checkpoint left 256 KiB of entries uncovered, and the
 //!   partition with the oldest entry has changed since.
@@ -224,7 +225,7 @@ impl Durable {
     }
 
     /// See [`Outlook::Starved`].
-    pub(super) fn is_starved(&self) -> bool {
+    fn is_starved(&self) -> bool {
         self.space.missing_wal_bytes().is_some() && self.schedule.incomplete >= INCOMPLETE_MAX
     }
 
@@ -445,7 +446,6 @@ impl Durable {
         let is_incomplete = report.is_partial || !report.is_published;
         self.schedule.incomplete =
             if is_incomplete { self.schedule.incomplete.saturating_add(1) } else { 0 };
-        self.track_memory();
         self.space.set_state_bytes(self.checkpointer.state_bytes);
         if report.is_published {
             self.schedule.checkpoints += 1;

@@ -69,6 +69,10 @@ struct Shared {
     paused: RefCell<BTreeSet<PartitionId>>,
     wake_at: Cell<Option<Time>>,
     outlook: Cell<Outlook>,
+    /// See [`Store::exhausted_partitions`](crate::Store::exhausted_partitions). A rollback frees
+    /// the memory only until the same removals are replayed, so a partition stays here until the
+    /// outlook is normal again.
+    exhausted: RefCell<BTreeSet<PartitionId>>,
 }
 
 /// Whether a checkpoint will relieve the overlays.
@@ -78,8 +82,8 @@ pub(crate) enum Outlook {
     /// The disk has no room for a checkpoint, even without the reserve. Further removals may make
     /// that room, by dropping segments that have yet to be written, so they get more memory.
     Starved,
-    /// The store has failed or is read-only. The replay of an only replica must end all the same,
-    /// so that its partition can be read.
+    /// The store has failed or is read-only, or the partition has used up that memory too. The
+    /// replay of an only replica must end all the same, so that its partition can be read.
     Hopeless,
 }
 
@@ -133,6 +137,7 @@ impl SubjectStore {
             merges: RefCell::default(),
             free_bytes: Cell::new(0),
             kept_bytes: Cell::new(0),
+            exhausted: RefCell::default(),
             unclaimed: RefCell::new(unclaimed),
             in_flight: RefCell::default(),
             is_copy_requested: Cell::new(false),
@@ -183,32 +188,42 @@ impl SubjectStore {
         index: &DurableIndex,
         is_replicated: bool,
     ) -> Result<bool, Pending> {
+        let state = index.state.borrow();
+        let is_exhausted =
+            || !is_replicated && self.0.exhausted.borrow().contains(&state.partition);
         let outlook = match self.0.outlook.get() {
             Outlook::Hopeless if is_replicated => Outlook::Starved,
+            Outlook::Starved if is_exhausted() => Outlook::Hopeless,
             outlook @ (Outlook::Normal | Outlook::Starved | Outlook::Hopeless) => outlook,
         };
         let factor = if outlook == Outlook::Starved { STARVED_FACTOR } else { 1 };
         let budget = self.0.overlay_bytes_max.saturating_mul(factor);
         let unused = budget.saturating_sub(self.0.overlay_bytes.get());
-        let state = index.state.borrow();
         if !self.wants_checkpoint() || state.own_overlay_bytes() / 2 <= unused {
             Ok(true)
         } else if outlook == Outlook::Hopeless || is_blocking() {
             Ok(false)
         } else {
+            if outlook == Outlook::Starved && !is_replicated {
+                tracing::warn!(
+                    "A stream serves only reads until its disk has room for a checkpoint"
+                );
+                self.0.exhausted.borrow_mut().insert(state.partition);
+            }
             self.on_paused(state.partition);
             Err(Pending::UNSPECIFIED)
         }
     }
 
-    /// Whether the overlays are so large that a removal may pause even in a starved shard.
-    pub(crate) fn is_exhausted(&self) -> bool {
-        let budget = self.0.overlay_bytes_max.saturating_mul(STARVED_FACTOR);
-        self.0.overlay_bytes.get() >= budget / 3 * 2
+    pub(crate) fn exhausted(&self) -> BTreeSet<PartitionId> {
+        self.0.exhausted.borrow().clone()
     }
 
     pub(crate) fn set_outlook(&self, outlook: Outlook) {
         self.0.outlook.set(outlook);
+        if outlook == Outlook::Normal {
+            self.0.exhausted.borrow_mut().clear();
+        }
     }
 
     /// Wakes a partition after the next checkpoint, or soon in any case. On a full disk a rebuild

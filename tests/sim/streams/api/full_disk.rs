@@ -19,8 +19,12 @@ fn exhaust(cluster: &mut Cluster) {
 
 /// Takes every block of the holder's disk as soon as it is free, for five seconds.
 fn keep_full(cluster: &mut Cluster) {
+    keep_disk_full(cluster, HOLDER);
+}
+
+fn keep_disk_full(cluster: &mut Cluster, server: usize) {
     cluster.world.run_until(5 * SECOND, |world| {
-        world.machines[HOLDER].disk.set_free_space(Some(0));
+        world.machines[server].disk.set_free_space(Some(0));
         false
     });
 }
@@ -35,8 +39,11 @@ fn start_on_full_disk(cluster: &mut Cluster) {
 const KEYS: u64 = 1500;
 
 fn bucket(max_age_seconds: u64) -> Cluster {
-    let mut cluster = Cluster::with_shards(vec![1; 3], "");
-    let mut config = on("b");
+    bucket_on(Cluster::with_shards(vec![1; 3], ""), "b", max_age_seconds)
+}
+
+fn bucket_on(mut cluster: Cluster, server: &str, max_age_seconds: u64) -> Cluster {
+    let mut config = on(server);
     (config["subjects"], config["max_age"]) =
         (json!(["s.*"]), json!(max_age_seconds * 1_000_000_000));
     cluster.create("S", config);
@@ -109,11 +116,17 @@ fn a_read_only_stream_expires_only_what_fits_into_memory_and_is_readable() {
     let mut cluster = Cluster::with_shards(vec![1; 3], "");
     let mut config = on("b");
     (config["subjects"], config["max_age"]) = (json!(["s.*"]), json!(20_000_000_000_u64));
+    config["allow_msg_ttl"] = json!(true);
     cluster.create("S", config);
     cluster.put_durable("S", "IDLE", json!({}));
+    for subject in [format!("s.{:032}", 0), "s.twice".to_owned()] {
+        let headers = "Nats-TTL: never\r\n".to_owned();
+        cluster.send(APP, &Message { headers, ..Message::new(subject, "x") });
+    }
     for seq in 1..=COUNT {
         cluster.send(APP, &Message::new(format!("s.{seq:032}"), "x"));
     }
+    cluster.send(APP, &Message::new("s.twice", "x"));
     cluster.run_for(3 * SECOND);
     exhaust(&mut cluster);
     for _ in 0..200 {
@@ -121,12 +134,17 @@ fn a_read_only_stream_expires_only_what_fits_into_memory_and_is_readable() {
         cluster.run_for(100 * MILLISECOND);
     }
     let left = cluster.messages("S");
-    assert!((1..COUNT).contains(&left), "{left} messages are left");
+    assert!((4..COUNT).contains(&left), "{left} messages are left");
     assert_eq!(get_by_key(&mut cluster, COUNT)["error"]["err_code"], 10037);
+    assert_eq!(get_by_key(&mut cluster, 0)["message"]["seq"], 1);
+    // The newest matches have expired, but an older one has not.
+    for filter in ["s.*", "s.twice"] {
+        cluster.ok("STREAM.MSG.GET.S", &json!({ "last_by_subj": filter }));
+    }
 
     cluster.world.machines[HOLDER].disk.set_free_space(None);
     cluster.run_for(3 * SECOND);
-    assert_eq!(cluster.messages("S"), 0);
+    assert_eq!(cluster.messages("S"), 2);
 }
 
 #[test]
@@ -184,4 +202,32 @@ fn a_purge_without_room_or_memory_leaves_its_stream_readable_also_after_a_restar
     cluster.world.machines[HOLDER].disk.set_free_space(None);
     cluster.run_for(3 * SECOND);
     assert_eq!(cluster.messages("S"), 10);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_purge_without_room_or_memory_stops_neither_another_stream_nor_its_own_deletion() {
+    for (servers, holder, name) in [(3, HOLDER, "b"), (1, 0, "a")] {
+        let mut cluster = Cluster::with_shards(vec![1; servers], "");
+        // The WAL must have room left when the checkpoints have none.
+        cluster.kill(holder);
+        cluster.world.machines[holder].wal_file_bytes = Some(4 << 20);
+        cluster.world.machines[holder].start_with_shards(&mut cluster.world.sim, 1);
+        cluster.run_for(5 * SECOND);
+        cluster.create("T", on(name));
+        cluster.put_durable("T", "W", json!({}));
+        (1..=2).for_each(|seq| cluster.store("T", seq, "x"));
+        let mut cluster = bucket_on(cluster, name, 0);
+        cluster.world.machines[holder].disk.set_free_space(Some(0));
+        cluster.send(APP, &api("STREAM.PURGE.S", &json!({ "keep": 10 })));
+        keep_disk_full(&mut cluster, holder);
+        assert_eq!(get_by_key(&mut cluster, KEYS)["message"]["seq"], KEYS);
+        assert_eq!(cluster.call("STREAM.PURGE.S", &Value::Null)["error"]["err_code"], 10047);
+
+        let pull = api("CONSUMER.MSG.NEXT.T.W", &json!({ "no_wait": true }));
+        assert_eq!(cluster.request(APP, &pull).text(), "x");
+        assert_eq!(cluster.ok("STREAM.PURGE.T", &Value::Null)["purged"], 2);
+        cluster.ok("STREAM.DELETE.S", &Value::Null);
+        assert_eq!(cluster.ok("STREAM.NAMES", &Value::Null)["streams"], json!(["T"]));
+    }
 }

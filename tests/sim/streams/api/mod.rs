@@ -107,10 +107,15 @@ impl Cluster {
         for machine in &mut world.machines {
             let (name, ip, zone) = (NAMES[machine.index], machine.ip, machine.index.max(1));
             let max_file = if options.contains("max_file") { "" } else { "max_file: 1GB," };
+            let cluster = if routes.len() == 1 {
+                String::new()
+            } else {
+                format!(r#"cluster {{ name: C, listen: "{ip}:{ROUTE_PORT}", routes: {routes:?} }}"#)
+            };
             machine.config = format!(
                 r#"server_name: {name}, server_tags: [{name}, "az:{zone}"]
                 listen: "{ip}:{CLIENT_PORT}"
-                cluster {{ name: C, listen: "{ip}:{ROUTE_PORT}", routes: {routes:?} }}
+                {cluster}
                 jetstream {{ store_dir: "/store", max_mem: 1GB, {max_file} {options} }}
                 {ACCOUNTS}"#
             );

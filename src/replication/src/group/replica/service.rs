@@ -189,9 +189,12 @@ impl Replica {
             || self.awaits_room
     }
 
-    /// Whether this is the only member of a group, and its disk has no room for its log.
+    /// Whether this is the only member of a group, and its disk has no room for its log, or for
+    /// the checkpoint that its removals wait for.
     pub(super) fn lacks_room(&self, shard: &Shard) -> bool {
-        shard.is_store_read_only && self.is_alone() && self.partition.is_durable()
+        (shard.is_store_read_only || shard.exhausted.contains(&self.partition.id()))
+            && self.is_alone()
+            && self.partition.is_durable()
     }
 
     fn advance_reads(&mut self, shard: &mut Shard) {
