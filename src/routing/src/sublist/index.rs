@@ -29,7 +29,6 @@ use foldhash::fast::FixedState;
 use ringmesh_base::ids::{AccountId, ShardId, ShardSet, SubscriptionId};
 use scc::hash_index::Entry;
 use scc::{Guard, HashIndex};
-use smallvec::{SmallVec, smallvec};
 
 use super::hashing::{Hashing, Prefix};
 use super::trie::Walk;
@@ -55,7 +54,15 @@ pub struct InterestIndex {
 ///
 /// Only the writer that has locked the entry uses the numbers. It changes them in place, because a
 /// replaced entry lengthens the searches of its bucket until it has been collected.
-type Counts = SmallVec<[(Source, AtomicU32); 2]>;
+enum Counts {
+    One(Count),
+    #[expect(clippy::box_collection, reason = "a thin pointer keeps all entries small")]
+    Several(Box<Vec<Count>>),
+}
+
+type Count = (Source, AtomicU32);
+
+const _: () = assert!(size_of::<Counts>() <= 16);
 
 /// Who has entered a filter.
 pub(crate) type Source = (ShardId, Role);
@@ -127,7 +134,7 @@ impl InterestIndex {
             Entry::Occupied(entry) => entry,
             Entry::Vacant(entry) => {
                 let count = u32::try_from(change).ok().filter(|count| *count > 0)?;
-                entry.insert_entry(smallvec![(source, count.into())]);
+                entry.insert_entry(Counts::One((source, count.into())));
                 return Some(ShardSet::NONE);
             }
         };
@@ -140,15 +147,25 @@ impl InterestIndex {
         }
         let others = entry.get().iter().filter(|(known, _)| *known != source);
         let others = others.map(|(known, count)| (*known, count.load(Ordering::Relaxed).into()));
-        let counts: Counts = others.chain((after > 0).then_some((source, after.into()))).collect();
+        let counts: Vec<Count> =
+            others.chain((after > 0).then_some((source, after.into()))).collect();
         let waiting = counts.iter().filter(|((_, role), _)| *role == Role::Waiting);
         let waiting = waiting.map(|((shard, _), _)| *shard).collect();
-        if counts.is_empty() {
-            entry.remove_entry()
-        } else {
-            entry.update(counts)
+        match <[Count; 1]>::try_from(counts) {
+            Ok([count]) => entry.update(Counts::One(count)),
+            Err(counts) if counts.is_empty() => entry.remove_entry(),
+            Err(counts) => entry.update(Counts::Several(Box::new(counts))),
         }
         Some(waiting)
+    }
+}
+
+impl Counts {
+    fn iter(&self) -> std::slice::Iter<'_, Count> {
+        match self {
+            Self::One(count) => std::slice::from_ref(count).iter(),
+            Self::Several(counts) => counts.iter(),
+        }
     }
 }
 
@@ -255,7 +272,7 @@ impl ShardIndex {
 
     /// The subscribers of an entry, except those of this shard, which are in its sublists.
     fn others<'a>(&'a self, entry: Prefix, guard: &'a Guard) -> impl Iterator<Item = Source> {
-        let counts = self.index.table(entry).peek(&entry, guard).into_iter().flatten();
+        let counts = self.index.table(entry).peek(&entry, guard).into_iter().flat_map(Counts::iter);
         let sources = counts.map(|(source, _)| *source);
         sources.filter(|(shard, role)| *shard != self.shard && *role != Role::Waiting)
     }

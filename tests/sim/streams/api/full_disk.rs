@@ -48,7 +48,7 @@ fn bucket_on(mut cluster: Cluster, server: &str, max_age_seconds: u64) -> Cluste
         (json!(["s.*"]), json!(max_age_seconds * 1_000_000_000));
     cluster.create("S", config);
     for key in 1..=KEYS {
-        cluster.send(APP, &Message::new(&format!("s.{key:032}"), "x"));
+        cluster.send(APP, &Message::new(format!("s.{key:032}"), "x"));
     }
     cluster.run_for(20 * SECOND);
     cluster
@@ -169,7 +169,7 @@ fn all_replicas_finish_a_purge_that_exceeds_their_memory_on_full_disks() {
 #[ignore = "slow"]
 fn keys_that_expired_during_a_restart_on_a_full_disk_are_gone_and_the_others_are_readable() {
     let mut cluster = bucket(30);
-    cluster.request(APP, &Message::new(&format!("s.{:032}", KEYS + 1), "x"));
+    cluster.request(APP, &Message::new(format!("s.{:032}", KEYS + 1), "x"));
     cluster.kill(HOLDER);
     cluster.run_for(12 * SECOND);
     start_on_full_disk(&mut cluster);
