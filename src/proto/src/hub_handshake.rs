@@ -66,6 +66,9 @@ pub struct HubConnect {
     #[serde(rename = "ringmesh")]
     #[default(true)]
     pub is_ringmesh: bool,
+    /// This server understands the trail of a queue message that a failed link has stranded.
+    #[default(true)]
+    pub ringmesh_trails: bool,
     /// This server sends its clients' `$JS.API` requests to the hub, because the account has an
     /// empty `default_js_domain`.
     pub ringmesh_uses_api: bool,

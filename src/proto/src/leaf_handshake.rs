@@ -66,6 +66,8 @@ pub struct LeafConnect {
     /// The server is Ringmesh.
     #[serde(rename = "ringmesh")]
     pub is_ringmesh: bool,
+    /// The server understands the trail of a queue message that a failed link has stranded.
+    pub ringmesh_trails: bool,
     /// The server asks for the hub's interest in `$JS.API.>`.
     pub ringmesh_uses_api: bool,
 }
@@ -223,6 +225,9 @@ pub struct LeafInfo {
     /// The hub is Ringmesh. It says so only in response to [`LeafConnect::is_ringmesh`].
     #[serde(rename = "ringmesh", skip_serializing_if = "is_default")]
     pub is_ringmesh: bool,
+    /// The hub understands trails. It says so only in response to [`LeafConnect::ringmesh_trails`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringmesh_trails: bool,
     /// Set if this is a [`MemberInfo`].
     #[serde(skip_serializing)]
     pub ringmesh_member: Option<String>,

@@ -637,7 +637,7 @@ fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
     let extensions = match kind {
         Kind::NatsServer => "",
         Kind::Ringmesh { .. } | Kind::RingmeshOnEpoll { .. } => {
-            ",\"ringmesh\":true,\"ringmesh_session\":\"new\""
+            ",\"ringmesh\":true,\"ringmesh_trails\":true,\"ringmesh_session\":\"new\""
         }
     };
     assert_eq!(tail, format!("{expected}{extensions}}}\r\n"));

@@ -18,6 +18,8 @@ use crate::wire::ServerOp;
 const INTERVAL: Duration = Duration::from_millis(10);
 /// Less than a link may take to resume, in jobs.
 const OUTAGE: usize = 60;
+/// The fields with which a leaf node or hub says that it takes stranded jobs.
+const CURRENT: &str = r#""ringmesh":true,"ringmesh_trails":true"#;
 
 /// Servers are numbered through all sites.
 #[derive(Debug)]
@@ -124,6 +126,27 @@ impl World {
         member.subscribe("* q", 1);
         self.members.push(member);
         self.network.run_for(PROPAGATION);
+    }
+
+    /// Connects a leaf node or hub that the test plays, with these fields in its CONNECT.
+    fn mock(&mut self, server: usize, fields: &str, interest: &str) -> Connection {
+        let mock = Connection::dial(self.network.sim.world(), self.address(server, LEAF_PORT));
+        mock.connect(fields);
+        mock.send(interest.as_bytes());
+        self.network.run_for(PROPAGATION);
+        mock
+    }
+
+    /// Publishes each job over `link`, once with each of the control `lines`, less their size.
+    fn publish_over(&mut self, link: &Connection, lines: &[&str]) {
+        for _ in 0..OUTAGE {
+            let job = self.published.to_string();
+            for line in lines {
+                link.send(format!("{line} {}\r\n{job}\r\n", job.len()).as_bytes());
+            }
+            self.published += 1;
+            self.network.run_for(INTERVAL);
+        }
     }
 
     fn join_publisher(&mut self) {
@@ -255,10 +278,8 @@ fn a_job_passes_the_isolated_leaf_nodes_when_it_returns_over_a_gateway() {
     const RETURNS: &[Layout] = &[layout(&[TOP, TOP, below(1), below(0)], 3, &[2], 0)];
     for_each_seed(0..2, RETURNS, |seed, layout| {
         let mut world = World::start(seed, layout, false);
-        let leaf = Connection::dial(world.network.sim.world(), world.address(0, LEAF_PORT));
-        leaf.connect(r#""user":"E","pass":"E","name":"mock","isolate":true"#);
-        leaf.send(b"LS+ jobs q 1\r\n");
-        world.network.run_for(PROPAGATION);
+        let fields = format!(r#""user":"E","pass":"E","name":"mock","isolate":true,{CURRENT}"#);
+        let _leaf = world.mock(0, &fields, "LS+ jobs q 1\r\n");
         // The hub passes over the isolated leaf node, so it must get none that returns either.
         reset(world, layout, false);
     });
@@ -272,7 +293,7 @@ fn with_mappings(mappings: &str) -> String {
                 users: [
                     {{ user: E, password: E }}
                     {{ user: mock, password: mock, permissions: {{
-                        publish: [jobs, work], subscribe: [jobs, work], allow_responses: true
+                        publish: [jobs, work], allow_responses: true
                     }} }}
                 ]
                 mappings {{ {mappings} }}
@@ -292,35 +313,99 @@ fn a_mapping_loses_no_job() {
         };
         // The hub must not map a job again when it returns.
         let canary = "in: jobs, jobs: [{ destination: canary, weight: 50, cluster: c0 }]";
-        kill(start(canary), layout);
+        reset(start(canary), layout, false);
         let chain = "in: jobs, jobs: [{ destination: other, weight: 100, cluster: c0 }]";
         reset(start(chain), layout, false);
+        // A mapping of another subject does not make the jobs wait.
+        kill(start("in: jobs"), layout);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_routed_job_does_not_circle_between_two_mappings() {
+    const SITES: &[(usize, Option<usize>)] = &[TOP, (2, Some(0)), below(1)];
+    const ROUTED: &[Layout] = &[layout(SITES, 1, &[3], 0), layout(SITES, 2, &[3], 0)];
+    let settings = with_mappings("jobs: [{ destination: x, weight: 100, cluster: other }]");
+    for_each_seed(0..4, ROUTED, |seed, layout| {
+        reset(World::start_with(seed, layout, true, &settings), layout, false);
+    });
+}
+
+#[test]
+fn a_job_waits_rather_than_return_to_a_hub_without_trails() {
+    let layout = layout(const { &[TOP, below(0)] }, 0, &[1], 0);
+    for fields in [r#""ringmesh":true"#, r#""ringmesh":false"#] {
+        let mut world = World::start(0, &layout, false);
+        let fields = format!(r#""user":"E","pass":"E","name":"hub","is_hub":true,{fields}"#);
+        let hub = world.mock(0, &fields, "LS+ jobs q 1\r\n");
+        world.cut_off(layout.victims);
+        world.publish_over(&hub, &["LMSG jobs | q"]);
+        assert_eq!(world.lost(), [0; 0], "{fields}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_returned_job_does_not_pass_between_hubs() {
+    const CHAIN: &[Layout] = &[layout(&[TOP, below(0), below(1)], 0, &[2], 0)];
+    let stranded = ["LMSG jobs", "LMSG jobs || q _ringmesh_trail_SAAAAAAAA"];
+    for_each_seed(0..3, CHAIN, |seed, layout| {
+        for lines in [&["LMSG jobs | q"][..], &["LMSG in"], &stranded] {
+            let mut world = World::start_with(seed, layout, false, &with_mappings("in: jobs"));
+            let hub =
+                |name| format!(r#""user":"E","pass":"E","name":"{name}","is_hub":true,{CURRENT}"#);
+            let first = world.mock(0, &hub("first"), "");
+            let _second = world.mock(0, &hub("second"), "LS+ jobs q 1\r\n");
+            world.cut_off(layout.victims);
+            world.publish_over(&first, lines);
+            assert_eq!(world.lost(), [0; 0], "{lines:?}");
+        }
     });
 }
 
 #[test]
 fn a_leaf_node_gains_nothing_by_calling_its_job_stranded() {
     const TRAIL: &str = "_ringmesh_trail_SAAAAAAAA";
-    let layout = layout(&[TOP], 0, &[], 0);
-    let mut world = World::start_with(0, &layout, true, &with_mappings("jobs: quarantine"));
+    let layout = layout(&[(2, None)], 0, &[], 0);
+    let mappings = "jobs: [{ destination: quarantine, weight: 99 }], secret.mapped: other";
+    let mut world = World::start_with(0, &layout, true, &with_mappings(mappings));
     world.observers[0].subscribe("secret", 2);
-    let leaf = Connection::dial(world.network.sim.world(), world.address(0, LEAF_PORT));
-    leaf.connect(r#""user":"mock","pass":"mock","name":"mock","ringmesh":true"#);
-    let mut exchange = |input: &str| {
-        leaf.send(input.as_bytes());
+    // The member of `far` lures a job to the other server, but is isolated from it.
+    let isolated = format!(r#""user":"E","pass":"E","name":"lure","isolate":true,{CURRENT}"#);
+    let _lure = world.mock(1, &isolated, "LS+ work far 1\r\n");
+    for (at, (line, is_returned)) in [
+        // The mapping keeps the job from the member. If it were real, it could wait at its sender.
+        ("LMSG jobs || q", true),
+        // A request that comes back to its sender does not permit a response.
+        ("LMSG work ++ secret q", true),
+        ("LMSG work ++ secret far", true),
+        ("LMSG secret.mapped ++ secret q", false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let fields = format!(r#""user":"mock","pass":"mock","name":"mock{at}",{CURRENT}"#);
+        let leaf = world.mock(0, &fields, "LS+ work q 1\r\nLS+ work far 1\r\n");
+        leaf.send(format!("{line} {TRAIL} 1\r\n1\r\n").as_bytes());
         world.network.run_for(PROPAGATION);
-        String::from_utf8(leaf.take()).unwrap()
-    };
-    exchange("LS+ work q 1\r\n");
-    // The mapping keeps the leaf node from the member. If the job were real, it could wait there.
-    let mapped = exchange(&format!("LMSG jobs || q {TRAIL} 1\r\n1\r\n"));
-    // A request that comes back to its sender does not permit a response.
-    let returned = exchange(&format!("LMSG work ++ secret q {TRAIL} 1\r\n2\r\n"));
-    exchange("LMSG secret 1\r\n3\r\n");
-    let got = [&mut world.members[0], &mut world.observers[0]].map(received);
-    assert_eq!(got, [[0; 0]; 2]);
-    assert!(mapped.starts_with(&format!("LMSG jobs || q {TRAIL}")), "{mapped}");
-    assert!(returned.starts_with(&format!("LMSG work ++ secret q {TRAIL}")), "{returned}");
+        let output = String::from_utf8(leaf.take()).unwrap();
+        assert_eq!(output.contains(&format!("{line} {TRAIL}")), is_returned, "{line}: {output}");
+        // This violation also closes the connection.
+        leaf.send(b"LMSG secret 1\r\n2\r\n");
+        world.network.run_for(PROPAGATION);
+        let got = [&mut world.members[0], &mut world.observers[0]].map(received);
+        assert_eq!(got, [[0; 0]; 2], "{line}");
+    }
+}
+
+#[test]
+fn a_client_cannot_name_its_group_like_a_trail() {
+    let mut world = World::start(0, &layout(&[TOP], 0, &[], 0), false);
+    world.publisher.subscribe("jobs _ringmesh_trail_N", 2);
+    world.network.run_for(PROPAGATION);
+    let output = String::from_utf8(world.publisher.take()).unwrap();
+    assert!(output.contains("Permissions Violation for Subscription"), "{output}");
 }
 
 #[test]

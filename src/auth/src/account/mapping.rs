@@ -111,13 +111,6 @@ impl Mapping {
         all.any(|target| target.subject.as_bytes().starts_with(first))
     }
 
-    /// Whether some messages keep their subject, in every cluster.
-    #[must_use]
-    pub fn may_keep_subject(&self) -> bool {
-        let keeps = |target: &Destination| target.rule.is_none() && target.weight > 0;
-        self.by_cluster.values().chain([&self.destinations]).all(|list| list.iter().any(keeps))
-    }
-
     /// Maps a subject that matches the source. Returns `None` to keep it, or
     /// [`Subject::UNROUTABLE`] to drop the message.
     ///

@@ -104,6 +104,7 @@ fn bind(
         info.export = subject_rules(&permissions.rules().publish);
     }
     info.is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.is_ringmesh);
+    info.ringmesh_trails = session.state.leaf().is_some_and(|leaf| leaf.connect.ringmesh_trails);
 }
 
 fn send_info(

@@ -469,6 +469,7 @@ impl Outbound {
         let origin = view.origin(name, session.cid);
         let leaf = session.state.init_leaf();
         leaf.connect.is_ringmesh = info.is_ringmesh;
+        leaf.connect.ringmesh_trails = info.ringmesh_trails;
         set_jetstream_scope(leaf, view);
         // With `hub: true` the roles are reversed, and the accepting server is the leaf node.
         let acts_as_hub = hub.connect.is_hub;

@@ -247,14 +247,12 @@ impl Router {
         }
         // The leaf node's permissions may allow responses to the requests that it gets. Record the
         // reply subject in the form that its clients will see and respond to.
+        // A request that it has sent itself permits nothing, because it has chosen that subject.
         if let Some(guard) = &mut link.guard
             && let (_, Some(reply)) = subject.delivered_as(reply)
+            && !link.kind.leaf().is_some_and(|leaf| self.detours.returns_to(&message.origin, leaf))
         {
-            if message.origin.excluded() == Some(slot) {
-                guard.note_own_request(reply, self.now);
-            } else {
-                guard.note_request(reply, self.now);
-            }
+            guard.note_request(reply, self.now);
         }
         let prefixed = reply
             .filter(|_| is_gateway)

@@ -86,6 +86,7 @@ pub use redirect::{Detours, Redirect};
 pub use replies::Replies;
 pub use shadows::ImportingStream;
 pub use traced::{Forwarded, Hop, Hops, Offer, Refusal, Traced};
+pub use trail::is_trail;
 
 /// A message that is being published.
 #[derive(Clone, Copy)]
@@ -224,7 +225,7 @@ fn is_named(groups: &[u8], group: &[u8]) -> bool {
 /// The names in a list of queue groups. A trail is skipped, and so are invalid names, since nobody
 /// can have joined such a group.
 pub fn names(groups: &[u8]) -> impl Iterator<Item = &Name> + Clone {
-    words(groups).filter(|word| !trail::is_trail(word)).filter_map(|name| Name::new(name).ok())
+    words(groups).filter(|word| !is_trail(word)).filter_map(|name| Name::new(name).ok())
 }
 
 fn words(groups: &[u8]) -> impl Iterator<Item = &[u8]> + Clone {
@@ -296,6 +297,12 @@ impl<'a> Origin<'a> {
             Self::Client { .. } | Self::HubRequest { .. } | Self::Internal => None,
         };
         trail.filter(|trail| self.is_redirected() || !trail.is_redirected()).unwrap_or_default()
+    }
+
+    /// Whether the message is from a hub, but has no list of groups, and so no trail that says from
+    /// which. That is so after a mapping.
+    const fn is_from_unknown_hub(&self) -> bool {
+        matches!(self, Self::Leaf { cluster: None, groups: None, .. })
     }
 
     /// The shards of this server that have passed the message on.

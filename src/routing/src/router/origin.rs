@@ -271,6 +271,12 @@ impl OriginClusters {
         &self.get(HUBS).interest
     }
 
+    /// Whether this shard knows of a leaf node of this cluster.
+    pub(super) fn has_leafs(&self) -> bool {
+        // One id is that of the importers.
+        self.ids.len() > 1
+    }
+
     /// The ids of the origin clusters that are advertised over routes.
     pub fn clusters(&self) -> impl Iterator<Item = u32> {
         self.ids.values().copied()

@@ -90,7 +90,7 @@ impl Router {
         // A message is redirected when the queue group member for which it was meant has left.
         // Plain subscribers have already got it, so it is only for the queue groups that it names.
         if message.origin.is_redirected() {
-            publication.router.note_detours(publication.links, matches, &message.origin);
+            publication.router.note_detours(publication.links, matches, message);
         } else {
             matching += matches.plain.len() as u64 * work::MEMBER;
             publication.publish_to_plain(matches, message);

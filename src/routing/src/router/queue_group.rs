@@ -276,6 +276,8 @@ impl Publication<'_> {
         // each message back and forth between two servers with silent links.
         let has_failed = |member| {
             let link = self.owner(member).and_then(link_to).and_then(|slot| self.links.at(slot));
+            // The message could not come back to wait for a link that takes no stranded messages.
+            let link = link.filter(|link| link.kind.leaf().is_none_or(|leaf| leaf.knows_trails));
             let session = link.and_then(|link| link.resumable.as_deref());
             session.is_some_and(|session| session.recovery.is_resuming())
                 && self.is_eligible(member, last, queue, message)
@@ -283,9 +285,9 @@ impl Publication<'_> {
         let is_stranded = origin.is_stranded()
             || (!is_api(&queue.name)
                 && !message.is_trace_only()
+                && !origin.is_from_unknown_hub()
                 && groups.others(queue).any(has_failed)
-                && !(origin.provenance().is_from_leaf_connection()
-                    && self.router.is_mapped_away(message)));
+                && !self.router.is_mapped(message));
         let may_detour = origin.may_detour()
             && match origin {
                 Origin::Shard { .. } | Origin::Route { .. } => true,
@@ -295,7 +297,7 @@ impl Publication<'_> {
             };
         let origin = if is_stranded { origin.stranded() } else { origin };
         let detour = Message { origin, ..*message };
-        self.router.note_detours(self.links, matches, &origin);
+        self.router.note_detours(self.links, matches, &detour);
         let ways = (&*self.links, &self.router.origins, self.router.redirect_scope(&detour));
         let is_elsewhere = |owner| {
             let found = self.router.detours.assess(ways, owner, &detour, &queue.name);

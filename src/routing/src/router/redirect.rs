@@ -15,6 +15,10 @@
 //! is a depth-first search. A failed link counts as tried when its server first passes the message
 //! on, so the message ends up waiting for that link if no other way has led to a member.
 //!
+//! A message is not stranded if a mapping of this server matches its subject; see
+//! [`Router::must_send_back`]. Nor does a stranded message go to a leaf node or hub that does not
+//! [know trails](LeafLink::knows_trails).
+//!
 //! Invariant: a redirected message is for its queue group only, wherever it goes from here.
 //! Subscribers outside the group have already had their copy; see [`Plain::Served`]. A nats-server
 //! cannot be told so. If it has such subscribers, it does not get the message again, and
@@ -29,17 +33,22 @@ use ringmesh_base::subject::{Name, SharedName};
 use ringmesh_ring::Token;
 
 use super::forward::{Audience, Plain, Scope, may_go_to_leaf};
-use super::origin::Excluded;
+use super::origin::{Excluded, HUBS};
 use super::queue_group::health;
 use super::trail::{TAGS_MAX, Tag, Trail};
 use super::{Delivery, Message, Origin, OriginClusters, Provenance, RemoteTarget, Router, names};
-use crate::outbound::{Link, LinkTable};
+use crate::outbound::{LeafLink, Link, LinkTable};
 use crate::sublist::{Eligible, Importer, Matches, Member, Owner};
 
 /// How often a message that is not stranded goes to one server. A server that has passed it on may
 /// yet have a member, such as one behind a silent link, so it gets the message again if nobody else
 /// takes it.
 const VISITS_MAX: usize = 2;
+/// How often a stranded message goes to one place after it has last reached a new one. A server
+/// with a failed link keeps the message after [`VISITS_MAX`] such visits, so this limit ends only a
+/// message that has nowhere to wait. A search may pass a hub once for each of its leaf nodes, so
+/// the earlier visits must not count.
+const IDLE_VISITS_MAX: usize = 2 * VISITS_MAX;
 
 /// Whether a queue message was redirected, and how far it may still go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,18 +80,34 @@ pub struct Detours {
     shard: ShardId,
     /// The leaf nodes of this cluster.
     own_leafs: Tag,
+    /// The hubs of this cluster.
+    own_hubs: Tag,
     /// The servers behind this shard's routes and outbound gateways.
     peers: BTreeMap<ConnSlot, Tag>,
     /// The links that must not get the current message.
     barred: Vec<ConnSlot>,
     /// Where the current message has been. A *time* is a position in this list, counted from 1.
     steps: Vec<Tag>,
+    /// The time from which the visits of the current message count against its limit.
+    counted_from: usize,
+    /// The leaf node connections that the current message may take.
+    leafs: Leafs,
     /// The time at which this shard's suspected links count as tried.
     suspected_at: usize,
     /// The latest trail of a first copy, which the next copy probably has too.
     first_trail: SharedName,
     /// A buffer for a trail.
     pub(super) word: Vec<u8>,
+}
+
+/// Which leaf node connections a redirected message may take.
+#[derive(Clone, Copy)]
+enum Leafs {
+    All,
+    /// The message is stranded.
+    KnowingTrails,
+    /// The message is stranded, and this server would send it back if it returned over one.
+    None,
 }
 
 /// The disadvantages of redirecting a message to a target. The derived order compares the fields
@@ -117,9 +142,12 @@ impl Detours {
             own: Tag::of_server(""),
             shard: ShardId(0),
             own_leafs: Tag::of_server(""),
+            own_hubs: Tag::of_server(""),
             peers: BTreeMap::new(),
             barred: Vec::new(),
             steps: Vec::new(),
+            counted_from: 0,
+            leafs: Leafs::All,
             suspected_at: 0,
             first_trail: Name::from_static("_").into(),
             word: Vec::new(),
@@ -130,6 +158,8 @@ impl Detours {
     pub fn set_own_names(&mut self, server_id: &str, cluster: &str) {
         self.own = Tag::of_server(server_id);
         self.own_leafs = Tag::of_name(cluster.as_bytes()).peers();
+        // Servers that are in no cluster do not share their hubs.
+        self.own_hubs = if cluster.is_empty() { self.own.peers() } else { self.own_leafs }.peers();
     }
 
     /// Sets the number of this shard.
@@ -154,29 +184,56 @@ impl Detours {
         self.steps.clear();
         self.steps.extend(steps(origin, self.own));
         let first_visit = self.steps.iter().position(|tag| *tag == self.own);
+        let is_new = |at: &usize| !self.steps[..*at].contains(&self.steps[*at]);
+        let (counted_from, limit) = if origin.is_stranded() {
+            ((0..self.steps.len()).rfind(is_new).map_or(0, |at| at + 1), IDLE_VISITS_MAX)
+        } else {
+            (0, VISITS_MAX)
+        };
+        self.counted_from = counted_from;
         self.suspected_at = match (origin.is_stranded(), first_visit) {
             // The message must be waiting somewhere before its trail is full.
             _ if self.steps.len() > TAGS_MAX / 2 => 0,
+            // It must also be waiting before other servers refuse to send it here.
+            (true, _) if self.visits(self.own) >= VISITS_MAX => 0,
             (true, None) => usize::MAX,
             (true, Some(at)) => at + 1,
             // The message has few visits, so it passes these links only once, for an untried way.
             (false, None) => 1,
             (false, Some(_)) => 0,
         };
-        if !origin.is_stranded() && self.steps.len() >= VISITS_MAX {
-            let visits = |server: &Tag| self.steps.iter().filter(|tag| *tag == server).count();
-            let spent = self.peers.iter().filter(|(_, server)| visits(server) >= VISITS_MAX);
+        let counted = &self.steps[counted_from..];
+        if counted.len() >= limit {
+            let spent = self.peers.iter().filter(|(_, server)| count(counted, **server) >= limit);
             self.barred.extend(spent.map(|(slot, _)| *slot));
         }
+    }
+
+    /// How many visits of the current message to a place count against its limit.
+    fn visits(&self, place: Tag) -> usize {
+        count(&self.steps[self.counted_from..], place)
     }
 
     fn own_shard(&self, shard: ShardId) -> Tag {
         self.own.part(shard.0.into())
     }
 
-    fn publisher(&self, client: Token) -> Tag {
-        self.own_shard(self.shard)
-            .part(u64::from(client.index) << 32 | u64::from(client.generation))
+    fn connection(&self, link: Token) -> Tag {
+        self.own_shard(self.shard).part(u64::from(link.index) << 32 | u64::from(link.generation))
+    }
+
+    /// The cluster at the other end of a leaf node connection.
+    fn cluster(&self, leaf: &LeafLink) -> Tag {
+        leaf.cluster_name.as_ref().map_or_else(|| self.own.peers(), |name| Tag::of_name(name))
+    }
+
+    /// Whether a message is stranded, and has come from the cluster of `leaf`, by whatever way.
+    pub(super) fn returns_to(&self, origin: &Origin<'_>, leaf: &LeafLink) -> bool {
+        origin.is_stranded() && {
+            let cluster = self.cluster(leaf);
+            let sender = sender(origin, self.own);
+            origin.trail().tags().chain(sender).any(|tag| tag == cluster)
+        }
     }
 
     /// The trail with which a first copy leaves on `link`, or for another shard; `None` if it needs
@@ -188,9 +245,10 @@ impl Detours {
         publisher: Option<Token>,
         link: Option<&Link>,
     ) -> Option<SharedName> {
-        let publisher = publisher.map(|client| self.publisher(client));
+        let publisher = publisher.map(|client| self.connection(client));
+        let hubs = origin.is_from_unknown_hub().then_some(self.own_hubs);
         let leafs = link.and_then(|link| self.leafs_left_behind(origin, link));
-        let tags = origin.trail().tags().chain(publisher).chain(leafs);
+        let tags = origin.trail().tags().chain(publisher).chain(hubs).chain(leafs);
         tags.clone().next().filter(|_| link.is_none_or(|link| link.kind.is_ringmesh()))?;
         Trail::encode(&mut self.word, Redirect::No, tags);
         if **self.first_trail != *self.word {
@@ -207,16 +265,28 @@ impl Detours {
 
     /// Whether this client has published the current message, and must not get it.
     pub(super) fn is_publisher(&self, client: Token) -> bool {
-        self.steps.first() == Some(&self.publisher(client))
+        self.steps.first() == Some(&self.connection(client))
     }
 
     /// Whether the current message would reach subscribers a second time on its way to `owner`, has
-    /// been there too often, or is from a leaf node from which `owner` is isolated.
+    /// been there too often, or must not take the leaf node connection that leads there.
     pub(super) fn is_barred(&self, links: &LinkTable, owner: Owner) -> bool {
         let Some(slot) = link_to(owner) else { return false };
-        let leaf = links.at(slot).and_then(|link| link.kind.leaf());
+        let is_barred = |leaf: &LeafLink| {
+            let is_usable = match self.leafs {
+                Leafs::All => true,
+                Leafs::KnowingTrails => {
+                    leaf.knows_trails && self.visits(self.cluster(leaf)) < IDLE_VISITS_MAX
+                }
+                Leafs::None => false,
+            };
+            let is_other_hub = leaf.cluster == HUBS
+                && self.steps.contains(&self.own_hubs)
+                && !self.steps.contains(&self.connection(links.token(slot)));
+            !is_usable || is_other_hub || (leaf.is_isolated && self.steps.contains(&self.own_leafs))
+        };
         self.barred.contains(&slot)
-            || (leaf.is_some_and(|leaf| leaf.is_isolated) && self.steps.contains(&self.own_leafs))
+            || links.at(slot).and_then(|link| link.kind.leaf()).is_some_and(is_barred)
     }
 
     /// The time at which the current message last tried the way to `owner`; 0 if it has not.
@@ -319,15 +389,23 @@ impl Detours {
 /// first copy has not looked for another member, and so does not count.
 fn steps<'a>(origin: &Origin<'a>, own: Tag) -> impl Iterator<Item = Tag> + Clone + use<'a> {
     let trail = origin.trail();
-    let sender = match origin.provenance() {
+    trail.tags().chain(sender(origin, own).filter(|_| trail.is_redirected()))
+}
+
+/// The cluster from which a leaf node connection has brought a message to the server `own`.
+fn sender(origin: &Origin<'_>, own: Tag) -> Option<Tag> {
+    match origin.provenance() {
         Provenance::Leaf(cluster) => Some(Tag::of_name(cluster)),
         Provenance::Hub => Some(own.peers()),
         Provenance::Local
         | Provenance::Route(_)
         | Provenance::HubRequest(_)
         | Provenance::Gateway => None,
-    };
-    trail.tags().chain(sender.filter(|_| trail.is_redirected()))
+    }
+}
+
+fn count(steps: &[Tag], place: Tag) -> usize {
+    steps.iter().filter(|step| **step == place).count()
 }
 
 impl Router {
@@ -344,11 +422,12 @@ impl Router {
         here: ShardId,
     ) -> Option<RemoteTarget> {
         let random = self.random.u64(..);
-        let scope = self.redirect_scope(message);
+        let (scope, leafs) = (self.redirect_scope(message), self.leafs_for(message));
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
         self.detours.note(links, matches.plain.iter().copied().filter_map(owner), &message.origin);
+        self.detours.leafs = leafs;
         let ways = (&*links, &self.origins, scope);
         let assess = |member| self.detours.assess(ways, owner(member)?, message, group);
         let least = groups.others(queue).filter_map(assess).map(|(found, _)| found).min()?;
@@ -368,27 +447,69 @@ impl Router {
         Some(target)
     }
 
-    /// Whether this server's mappings may leave no message under the subject of `message`.
+    /// The `groups` of a message from the hub behind `link`, with a trail that names the hub;
+    /// `None` if they need none.
     ///
-    /// A stranded message is not mapped, because it may return under the subject that the mappings
-    /// have given it. But a leaf node can call any message stranded, and would so reach members
-    /// from which a mapping keeps it. So under such a subject, a message from a leaf node
-    /// connection is never stranded here, and is [sent back](Self::send_back) if it arrives so.
+    /// A leaf node may return the message, and nothing else would then keep it from another hub.
     #[must_use]
-    pub fn is_mapped_away(&self, message: &Message<'_>) -> bool {
-        let mappings = &self.accounts.get(message.account).mappings;
-        mapping::find(mappings, message.subject).is_some_and(|found| !found.may_keep_subject())
+    pub fn name_hub(&self, link: Token, groups: &[u8], is_redirected: bool) -> Option<Vec<u8>> {
+        if groups.is_empty() || !self.origins.has_leafs() {
+            return None;
+        }
+        let trail = Trail::among(groups).filter(|trail| trail.is_redirected() == is_redirected);
+        let trail = trail.unwrap_or_default();
+        let redirect = if is_redirected { trail.redirect() } else { Redirect::No };
+        let hub = [self.detours.own_hubs, self.detours.connection(link)];
+        let mut word = Vec::new();
+        Trail::encode(&mut word, redirect, trail.tags().chain(hub));
+        // The last trail in a list is the one that counts.
+        Some([groups, b" ", &word].concat())
+    }
+
+    /// Whether one of this server's mappings matches the subject of `message`.
+    pub(super) fn is_mapped(&self, message: &Message<'_>) -> bool {
+        mapping::find(&self.accounts.get(message.account).mappings, message.subject).is_some()
+    }
+
+    fn leafs_for(&self, message: &Message<'_>) -> Leafs {
+        // A message from a leaf node connection has passed the mappings, so its search is over.
+        let has_passed = sender(&message.origin, self.detours.own).is_some();
+        if !message.origin.is_stranded() {
+            Leafs::All
+        } else if !has_passed && self.is_mapped(message) {
+            Leafs::None
+        } else {
+            Leafs::KnowingTrails
+        }
+    }
+
+    /// Whether a message from a leaf node connection is to be [sent back](Self::send_back) instead
+    /// of being mapped.
+    ///
+    /// A stranded message may return under the subject that the mappings have given it, and a
+    /// second mapping would lose it. It cannot skip the mappings either, because a leaf node can
+    /// call any message stranded. If it keeps coming, it has nowhere else to go, and is mapped.
+    #[must_use]
+    pub fn must_send_back(&self, links: &LinkTable, message: &Message<'_>) -> bool {
+        let Origin::Leaf { slot, groups: Some(groups), is_redirected: true, .. } = message.origin
+        else {
+            return false;
+        };
+        let visits = message.origin.trail().tags().filter(|tag| *tag == self.detours.own);
+        message.origin.is_stranded()
+            && self.is_mapped(message)
+            && visits.count() < VISITS_MAX
+            && names(groups).next().is_some_and(|group| {
+                may_go_to_leaf(links, slot, message, Excluded::NONE, Some(group.as_bytes()))
+            })
     }
 
     /// Returns a stranded message to the leaf node connection that it has come from, to wait for
     /// the failed link there.
     pub fn send_back(&mut self, links: &mut LinkTable, message: &Message<'_>) {
         let Origin::Leaf { slot, groups: Some(groups), .. } = message.origin else { return };
-        let group = names(groups).next().map(Name::as_bytes);
-        if group.is_some() && may_go_to_leaf(links, slot, message, Excluded::NONE, group) {
-            let audience = Audience { groups: names(groups), plain: Plain::Served };
-            self.send(links, slot, message, audience, &mut Delivery::default());
-        }
+        let audience = Audience { groups: names(groups), plain: Plain::Served };
+        self.send(links, slot, message, audience, &mut Delivery::default());
     }
 
     /// Prepares the [`Detours`] for a message, before a member is drawn for it.
@@ -397,10 +518,11 @@ impl Router {
         &mut self,
         links: &LinkTable,
         matches: &Matches,
-        origin: &Origin<'_>,
+        message: &Message<'_>,
     ) {
+        self.detours.leafs = self.leafs_for(message);
         let plain = matches.plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
-        self.detours.note(links, plain.map(|plain| plain.owner), origin);
+        self.detours.note(links, plain.map(|plain| plain.owner), &message.origin);
     }
 
     pub(super) fn redirect_scope(&self, message: &Message<'_>) -> Scope {

@@ -10,11 +10,13 @@
 //! message has come over, and the shard by which a stranded message leaves.
 //!
 //! A job may so return to where it was published, and must then still avoid two kinds of member.
-//! For these, the first copy already has a trail:
+//! For these, and for hubs, the first copy already has a trail:
 //!
 //! - A publisher that has disabled echo, and is a member itself, lists its connection.
 //! - A job from a leaf node lists the cluster's leaf nodes when it crosses a gateway, so that the
 //!   isolated ones do not get it.
+//! - A job from a hub lists the cluster's hubs and the one connection that it came over, so that no
+//!   other hub gets it.
 //!
 //! The trail is the last word in the message's list of queue groups: [`PREFIX`], one letter for the
 //! [`Redirect`], and a [`Tag`] for each place. A release that does not know it takes it for a group
@@ -25,6 +27,9 @@ use super::{Redirect, words};
 const PREFIX: &[u8] = b"_ringmesh_trail_";
 /// The longest trail. This ends every circle.
 pub(super) const TAGS_MAX: usize = 256;
+/// The longest trail of a first copy, which gains at most three tags in each cluster. A client of a
+/// nats-server can name its group like a trail, and must not fill that of other groups' messages.
+const FIRST_TAGS_MAX: usize = 32;
 
 /// The name of a server, a cluster, a shard or a publisher in a trail.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,12 +102,14 @@ impl<'a> Trail<'a> {
     /// The tags, oldest first, without an incomplete one, which would shift all that follow.
     pub(super) fn tags(self) -> impl Iterator<Item = Tag> + Clone {
         let tags = self.0.get(PREFIX.len() + 1..).unwrap_or_default();
-        tags.as_chunks().0.iter().take(TAGS_MAX).copied().map(Tag)
+        let max = if self.is_redirected() { TAGS_MAX } else { FIRST_TAGS_MAX };
+        tags.as_chunks().0.iter().take(max).copied().map(Tag)
     }
 }
 
 /// Whether a word in a list of queue groups is a trail.
-pub(super) fn is_trail(word: &[u8]) -> bool {
+#[must_use]
+pub fn is_trail(word: &[u8]) -> bool {
     word.starts_with(PREFIX)
 }
 
@@ -122,5 +129,11 @@ mod tests {
         assert_eq!(trail.redirect(), Redirect::Stranded);
         assert!(trail.tags().eq(tags));
         assert_eq!(Trail::default().redirect(), Redirect::Closed);
+    }
+
+    #[test]
+    fn a_group_name_cannot_fill_a_trail() {
+        let group = [PREFIX, b"N", &[b'x'; 8 * TAGS_MAX]].concat();
+        assert_eq!(Trail::among(&group).unwrap().tags().count(), FIRST_TAGS_MAX);
     }
 }

@@ -187,14 +187,9 @@ impl Pipeline<'_> {
         if original_subject.starts_with(ACK_PREFIX) {
             self.conns.note_ack(slot, message, self.cx.now);
         }
-        // A stranded job returns under the subject that our mappings have given it.
-        let skips_mappings = stages.maps && message.origin.is_stranded();
-        if skips_mappings && self.routing.router.is_mapped_away(message) {
-            self.routing.router.send_back(&mut self.conns.links, message);
-            self.finish_ingest(sender, ShardSet::NONE);
-            return Ingested::Dropped;
-        }
-        let (mapped, has_mapping) = if stages.maps && !skips_mappings {
+        let goes_back =
+            stages.maps && self.routing.router.must_send_back(&self.conns.links, message);
+        let (mapped, has_mapping) = if stages.maps && !goes_back {
             self.map_subject(sender, original_subject)
         } else {
             (None, false)
@@ -233,6 +228,11 @@ impl Pipeline<'_> {
         }
         if let Err(denial) = verdict {
             return self.reject(sender, message, denial);
+        }
+        if goes_back {
+            self.routing.router.send_back(&mut self.conns.links, message);
+            self.finish_ingest(sender, ShardSet::NONE);
+            return Ingested::Dropped;
         }
         let (rewritten, restricted);
         let mut message = message;

@@ -405,6 +405,29 @@ fn a_stranded_message_ends_when_its_trail_is_full() {
     assert!(shard.received().eq([super::trail::TAGS_MAX as u64 - 1]));
 }
 
+#[test]
+fn a_stranded_message_stops_going_round_once_it_finds_no_new_place() {
+    let mut shard = Shard::new(7);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    shard.router.detours.set_peer_id(ConnSlot::of(route), Some("NPEERPEER"));
+    let circle = |rounds| "PEERPEER________".repeat(rounds);
+    // The peer has searched its leaf nodes, and the message may yet have to wait there.
+    let search = (0..20).map(|leaf| format!("PEERPEER{leaf:08}")).collect::<Vec<_>>().concat();
+    for (tags, goes_on) in [(circle(4), true), (circle(5), false), (search, true)] {
+        let groups = [GROUP, b" _ringmesh_trail_S", tags.as_bytes()].concat();
+        let message = message(Origin::Gateway { groups: &groups, is_redirected: true });
+        let target =
+            shard.router.redirect(&mut shard.links, &message, valid::name(GROUP), ShardId(0));
+        assert_eq!(target.is_some(), goes_on, "{tags}");
+    }
+}
+
 /// A leaf node link with these permissions.
 fn leaf(rules: Rules) -> Link {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);

@@ -6,14 +6,16 @@ use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::subject::{self, Filter, Name};
 use ringmesh_proto::encode::Violation;
-use ringmesh_routing::router::{InterestKey, fence};
+use ringmesh_routing::router::{InterestKey, fence, is_trail};
 
 use crate::drivers::ClientDriver;
 
-/// Whether only servers may join a queue group. That includes the fence groups.
+/// Whether only servers may join a queue group. That includes the fence groups, and names that
+/// other servers would take for the trail of a message.
 fn is_reserved_group(name: &[u8]) -> bool {
     [subject::RESERVED_QUEUE, subject::API_QUEUE].iter().any(|group| name == group.as_bytes())
         || fence::is_group(name)
+        || is_trail(name)
 }
 
 impl ClientDriver<'_> {

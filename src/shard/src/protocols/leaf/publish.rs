@@ -71,6 +71,10 @@ impl LeafDriver<'_> {
         // Such a message is a second copy, meant only for queue groups. Plain subscribers must not
         // get it again.
         let is_redirected = routed.queues_only;
+        let with_hub = groups.filter(|_| cluster.is_none()).and_then(|groups| {
+            self.routing.router.name_hub(self.conns.links.token(slot), groups, is_redirected)
+        });
+        let groups = with_hub.as_deref().or(groups);
         let origin =
             Origin::Leaf { slot, cluster: cluster.as_deref(), groups, is_redirected, fencing };
         let Some(message) = frame.message(session.account, origin, policy) else {
