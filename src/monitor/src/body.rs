@@ -19,7 +19,7 @@ use super::{
     raftz, routez, servicez, slowz, subsz,
 };
 
-/// A monitoring endpoint with a JSON response.
+/// A monitoring endpoint with a JSON response. The names are the paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Body {

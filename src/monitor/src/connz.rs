@@ -113,7 +113,7 @@ enum StateFilter {
     All,
 }
 
-/// The sort order.
+/// The sort order. The names are the values of `sort`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Sort {

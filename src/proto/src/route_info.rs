@@ -158,7 +158,7 @@ pub struct SubjectRules {
     pub deny: Vec<String>,
 }
 
-/// The CONNECT of a soliciting server.
+/// The CONNECT of a soliciting server. `Debug` omits the secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[debug("RouteConnect {{ name: {name:?}, cluster: {cluster:?}, user: {user:?}, .. }}")]
 #[serde(default)]

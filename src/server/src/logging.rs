@@ -239,6 +239,7 @@ fn is_ours(target: &str) -> bool {
     name.starts_with("ringmesh") || name == FATAL
 }
 
+/// The names are those that log collectors recognise.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Severity {

@@ -20,7 +20,7 @@ use route_url::{CLUSTER_PORT_DEFAULT, RouteUrl};
 
 /// `cluster {}` and its flags.
 ///
-/// The default listens on the default port, with no routes.
+/// The default listens on the default port, with no routes. `Debug` omits the secrets.
 #[derive(Clone, PartialEq, SmartDefault, derive_more::Debug)]
 #[debug(
     "ClusterOptions {{ name: {name:?}, host: {host:?}, port: {port:?}, routes: {routes:?}, .. }}"

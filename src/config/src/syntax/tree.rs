@@ -344,8 +344,12 @@ impl<'de> Deserializer<'de> for &'de Node {
         }
     }
 
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConfigError> {
+        visitor.visit_some(self)
+    }
+
     serde::forward_to_deserialize_any! {
-        bytes byte_buf option unit unit_struct newtype_struct tuple tuple_struct struct enum
+        bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct struct enum
         identifier ignored_any
     }
 }

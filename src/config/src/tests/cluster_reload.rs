@@ -137,6 +137,9 @@ fn reload_reports_each_changed_option() {
     assert_eq!(changed("name: n"), ["Cluster name updated to n", "Reloaded: cluster"]);
     assert_eq!(changed("routes: [\"nats://a:1\"]"), ["Reloaded: cluster routes"]);
     assert!(changed("").is_empty());
+    // The certificate's files may have changed, although no option has.
+    let tls = "cluster { port: 1, tls {} }";
+    assert_eq!(reloaded(&[], tls, tls), Ok(vec!["Reloaded: cluster".into()]));
 }
 
 #[test]
