@@ -85,7 +85,7 @@ pub(crate) fn note(core: &Core, shortage: Shortage, refused: Option<Refusal>) {
         Shortage::FileStore | Shortage::MemoryStore | Shortage::Account(_) => {
             "Remove messages or raise the limit"
         }
-        Shortage::Memory => "Remove messages or give the server more memory",
+        Shortage::Memory => "Remove messages, lower max_bytes, or give the server more memory",
     };
     let what = shortage.describe(core);
     tracing::error!("JetStream refuses messages: no space is left {what}. {remedy}");

@@ -1,6 +1,7 @@
 //! Queue groups, and the examples of `docs/guides/queue-groups.md`. The choices themselves are
 //! tested by the simulations in `ringmesh_routing::balance`.
 
+mod killed_site;
 mod rust_example;
 
 use std::process::Command;

@@ -335,14 +335,12 @@ fn a_routed_job_does_not_circle_between_two_mappings() {
 #[test]
 fn a_job_waits_rather_than_return_to_a_hub_without_trails() {
     let layout = layout(const { &[TOP, below(0)] }, 0, &[1], 0);
-    for fields in [r#""ringmesh":true"#, r#""ringmesh":false"#] {
-        let mut world = World::start(0, &layout, false);
-        let fields = format!(r#""user":"E","pass":"E","name":"hub","is_hub":true,{fields}"#);
-        let hub = world.mock(0, &fields, "LS+ jobs q 1\r\n");
-        world.cut_off(layout.victims);
-        world.publish_over(&hub, &["LMSG jobs | q"]);
-        assert_eq!(world.lost(), [0; 0], "{fields}");
-    }
+    let mut world = World::start(0, &layout, false);
+    let fields = r#""user":"E","pass":"E","name":"hub","is_hub":true,"ringmesh":true"#;
+    let hub = world.mock(0, fields, "LS+ jobs q 1\r\n");
+    world.cut_off(layout.victims);
+    world.publish_over(&hub, &["LMSG jobs | q"]);
+    assert_eq!(world.lost(), [0; 0]);
 }
 
 #[test]

@@ -57,7 +57,7 @@ pub(super) fn link_rules(leaf: &Leaf, view: &View<'_>) -> LeafLink {
         is_isolated: leaf.connect.isolate,
         denied: denied_subjects(leaf, view),
         is_ringmesh: leaf.connect.is_ringmesh,
-        knows_trails: leaf.connect.is_ringmesh && leaf.connect.ringmesh_trails,
+        takes_stranded: !leaf.connect.is_ringmesh || leaf.connect.ringmesh_trails,
         ..LeafLink::default()
     }
 }

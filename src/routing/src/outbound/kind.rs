@@ -170,9 +170,9 @@ pub struct LeafLink {
     pub replication: Option<Box<str>>,
     /// Whether the remote [is Ringmesh](LinkKind::is_ringmesh).
     pub is_ringmesh: bool,
-    /// Whether the remote may get [stranded](crate::router::Redirect::Stranded) messages. Another
-    /// would map them again, give them to their publisher, or drop them instead of returning them.
-    pub knows_trails: bool,
+    /// Whether the remote may get [stranded](crate::router::Redirect::Stranded) messages. Ringmesh
+    /// without trails would drop those that it cannot deliver, where it expects them to wait here.
+    pub takes_stranded: bool,
     /// The PINGs that a hub [without fences](crate::router::fence::Unconfirmed) has not answered.
     pub pings: VecDeque<HubPing>,
     /// Whether the remote understands trace-only messages, and so does not deliver them.

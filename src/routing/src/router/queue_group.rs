@@ -277,7 +277,7 @@ impl Publication<'_> {
         let has_failed = |member| {
             let link = self.owner(member).and_then(link_to).and_then(|slot| self.links.at(slot));
             // The message could not come back to wait for a link that takes no stranded messages.
-            let link = link.filter(|link| link.kind.leaf().is_none_or(|leaf| leaf.knows_trails));
+            let link = link.filter(|link| link.kind.leaf().is_none_or(|leaf| leaf.takes_stranded));
             let session = link.and_then(|link| link.resumable.as_deref());
             session.is_some_and(|session| session.recovery.is_resuming())
                 && self.is_eligible(member, last, queue, message)

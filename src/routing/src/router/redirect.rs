@@ -17,7 +17,7 @@
 //!
 //! A message is not stranded if a mapping of this server matches its subject; see
 //! [`Router::must_send_back`]. Nor does a stranded message go to a leaf node or hub that does not
-//! [know trails](LeafLink::knows_trails).
+//! [take it](LeafLink::takes_stranded).
 //!
 //! Invariant: a redirected message is for its queue group only, wherever it goes from here.
 //! Subscribers outside the group have already had their copy; see [`Plain::Served`]. A nats-server
@@ -105,7 +105,7 @@ pub struct Detours {
 enum Leafs {
     All,
     /// The message is stranded.
-    KnowingTrails,
+    TakingStranded,
     /// The message is stranded, and this server would send it back if it returned over one.
     None,
 }
@@ -275,8 +275,8 @@ impl Detours {
         let is_barred = |leaf: &LeafLink| {
             let is_usable = match self.leafs {
                 Leafs::All => true,
-                Leafs::KnowingTrails => {
-                    leaf.knows_trails && self.visits(self.cluster(leaf)) < IDLE_VISITS_MAX
+                Leafs::TakingStranded => {
+                    leaf.takes_stranded && self.visits(self.cluster(leaf)) < IDLE_VISITS_MAX
                 }
                 Leafs::None => false,
             };
@@ -479,7 +479,7 @@ impl Router {
         } else if !has_passed && self.is_mapped(message) {
             Leafs::None
         } else {
-            Leafs::KnowingTrails
+            Leafs::TakingStranded
         }
     }
 
