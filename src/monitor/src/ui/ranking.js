@@ -37,8 +37,9 @@ const SLOWNESS = [
 const TAILS = { p50: 0.5, p90: 0.1, p99: 0.01 };
 // Errors and lost requests accuse a member from this number, and from this share of its requests.
 const FAULTS_MIN = { count: 3, share: 0.1 };
-// A worker often has only one job, so it hangs only after a long silence.
-const JOB_SILENCE_MIN = 10_000 * MS;
+// A worker often has only one job, so it hangs only after a long silence. While that job may still
+// be its own, that is the default `ack_wait`, within which a long job says "in progress".
+const JOB_SILENCE_MIN = { expired: 10_000 * MS, pending: 30_000 * MS };
 
 const most = (values) => values.filter(Number.isFinite).reduce((a, b) => Math.max(a, b), 0);
 const total = (values) => values.reduce((a, b) => a + b, 0);
@@ -84,7 +85,7 @@ export function judge(members, pauses, consumer) {
     // and so waits for a worker again. nats-server reports neither jobs nor waiting messages.
     const hasExpired = consumer && !consumer.oldest_job && consumer.oldest_pending_us > 0;
     const hangs = consumer
-      ? consumer.ack_pending > 0 && silence >= JOB_SILENCE_MIN && (hasExpired || (longest > 0 && silence > SLOWER * longest))
+      ? consumer.ack_pending > 0 && (hasExpired ? silence >= JOB_SILENCE_MIN.expired : silence >= JOB_SILENCE_MIN.pending && longest > 0 && silence > SLOWER * longest)
       : lost >= 2 && silence >= LATE_NANOS && silence > SLOWER * most([figureOf(recent(member), "max")]) && members.some(({ responses }) => responses > 0);
     const slow = SLOWNESS.map(({ figure, samples, margin }, index) => {
       const delay = figureOf(recent(member), figure);
@@ -143,7 +144,7 @@ const SOURCES = {
       "response p99": most([row.p99, ...suspects.map((member) => figureOf(member.last_minute, "p99"))]),
       "without a response": isHung ? suspects[0].verdict.delay : 0,
     });
-    const isAlarming = suspects.some(({ verdict }) => verdict.delay >= LATE_NANOS || verdict.label === "unanswered");
+    const isAlarming = delays.delay >= LATE_NANOS || suspects.some(({ verdict }) => verdict.delay >= LATE_NANOS || verdict.label === "unanswered");
     return { kind: "Service", row, servers: [...suspects, ...row.members].map(({ server }) => server), ...delays, suspects, isAlarming };
   }),
   streams: ({ streams }) => streams.map((row) => ({
@@ -236,7 +237,10 @@ export function rank(sources) {
     const symptoms = ordered(entry);
     // A request that fails is as bad as one that is late, however fast it fails.
     const failure = entry.suspects?.some(({ verdict }) => verdict.delay === undefined) ? LATE_NANOS : 0;
-    entry.weight = most([entry.delay, failure, symptoms[0]?.weight]);
+    // A service that calls a slow one is as slow, so a row that names somebody goes first. A consumer
+    // that is read only at night has a backlog of hours, for which no client waits.
+    const own = entry.suspects?.length > 0 ? 2 * entry.delay : entry.row.isAbandoned ? Math.min(entry.delay, 2 * LATE_NANOS) : entry.delay;
+    entry.weight = most([own, failure, symptoms[0]?.weight]);
     entry.isAlarming ??= entry.delay >= LATE_NANOS;
     return isListed(entry) || symptoms.length > 0 ? [entry, ...symptoms] : [];
   }).filter((family) => family.length > 0).sort(([a], [b]) => b.weight - a.weight).flat();

@@ -33,7 +33,7 @@ const KINDS = {
   },
   Client: {
     what: ({ row }) => clientLink(row),
-    cause: (entry) => backlog(entry) || (isSilent(entry.row) && "it does not answer a PING, so it has stopped or cannot be reached"),
+    cause: (entry) => backlog(entry) || (isSilent(entry.row) && "it has not answered a PING: it is busy, has stopped, or cannot be reached"),
     problem: (entry) => ["slow client", isBehind(entry)],
   },
   Route: {
@@ -50,7 +50,7 @@ const KINDS = {
   Service: {
     what: ({ row }) => serviceLink(row),
     cause: (entry) => suspects(entry) || (entry.row.members.length > 1 && muted("no member stands out")),
-    problem: (entry) => ["slow service", serviceLink(entry.row), ": ", suspects(entry)],
+    problem: (entry) => ["slow service", serviceLink(entry.row), ": ", suspects(entry) || `${entry.measure} ${duration(entry.delay)}`],
   },
   Stream: { what: ({ row }) => link(["stream", row.account, row.name]), problem: takes },
   Consumer: {

@@ -91,7 +91,8 @@ impl Jobs {
         let Some(work) = names_of(ack).and_then(|names| self.work_for(names, now)) else { return };
         (work.acked_at, work.waiting_since) = (now, None);
         if let Some((_, at)) = sample.filter(|_| !is_in_progress) {
-            let is_error = payload.starts_with(b"-NAK") || payload.starts_with(b"+TERM");
+            // A NAK with a delay is also how a healthy worker postpones a job.
+            let is_error = payload.trim_ascii_end() == b"-NAK" || payload.starts_with(b"+TERM");
             work.responses.record(now, now - at, is_error);
         }
     }
@@ -159,7 +160,7 @@ mod tests {
     fn a_worker_is_timed_from_its_first_acknowledgement() {
         let mut jobs = Jobs::default();
         jobs.on_delivery(&ack("watched", 1), at(1));
-        for (seq, payload) in (1..).zip(["+ACK", "", "-NAK", "+TERM"]) {
+        for (seq, payload) in (1..).zip(["+ACK", "-NAK {\"delay\":1}", "-NAK\r\n", "+TERM"]) {
             jobs.on_delivery(&ack("C", seq), at(seq * 1000));
             jobs.on_ack(&ack("C", seq), b"+WPI", at(seq * 1000 + 500));
             jobs.on_ack(&ack("C", seq), payload.as_bytes(), at(seq * 1000 + 564));
