@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringmesh_test_support::mqtt::{Client, Options, dial, packet, text};
 use ringmesh_test_support::tls::{Authority, secure};
@@ -283,6 +283,26 @@ fn clearing_a_retained_message_spares_the_next_one() {
         client.expect("PUBACK 1");
     }
     assert_eq!(server.nats().js_ok("STREAM.INFO.$MQTT_rmsgs", "")["state"]["messages"], 8);
+}
+
+#[test]
+fn a_retained_message_precedes_what_is_published_after_the_suback() {
+    let server = Server::start(Kind::Ringmesh { shards: 4 }, "", "");
+    let mut publisher = server.connect("p");
+    publisher.publish_with(3, "state", "old", 1);
+    publisher.expect("PUBACK 1");
+    let mut reversed = 0;
+    for number in 0..40 {
+        let mut subscriber = server.connect(&format!("s{number}"));
+        let began = Instant::now();
+        subscriber.subscribe("state", 0);
+        // On a busy machine, the SUBACK may have stopped waiting.
+        let has_waited = began.elapsed() < Duration::from_millis(250);
+        publisher.publish_with(0, "state", "new", 0);
+        let packets = [subscriber.receive(), subscriber.receive()];
+        reversed += usize::from(has_waited && packets[0].contains("new"));
+    }
+    assert_eq!(reversed, 0);
 }
 
 #[test]

@@ -177,22 +177,37 @@ impl Session {
         }
     }
 
-    pub(crate) fn continue_scans(&self, env: &mut Env<'_>) {
-        if !self.scans.is_empty() {
+    pub(crate) fn continue_scans(&mut self, env: &mut Env<'_>) {
+        if self.scans.current().is_some() {
             env.push(Action::ReadRetained);
+        } else {
+            self.release_suback(env);
+        }
+    }
+
+    fn release_suback(&mut self, env: &mut Env<'_>) {
+        match std::mem::replace(&mut self.phase, Phase::Open) {
+            Phase::Scanning(held) => held.send(env),
+            phase => self.phase = phase,
         }
     }
 
     /// Requests the next retained message, or waits if the client `is_slow`. Does nothing while a
-    /// read is in flight (`reads_retained`) or a SUBACK is pending: the scans resume afterwards.
+    /// read is in flight (`reads_retained`) or a packet is being applied: the scans resume
+    /// afterwards.
     pub fn read_retained(&mut self, env: &mut Env<'_>, is_slow: bool) {
-        if self.reads_retained || !matches!(self.phase, Phase::Open) {
-            return;
-        }
+        let held = if let Phase::Scanning(held) = &self.phase { Some(held) } else { None };
         // A socket holds more small messages than there are packet ids, and a retained message that
         // finds no id is lost.
-        let lacks_ids = env.link.as_ref().is_some_and(|link| link.unused_ids() < BATCH_IDS);
-        if (is_slow || lacks_ids) && !self.scans.is_empty() {
+        let ids = BATCH_IDS + held.map_or(0, |held| held.ids());
+        let must_wait = is_slow || env.link.as_ref().is_some_and(|link| link.unused_ids() < ids);
+        if held.is_some_and(|held| must_wait || held.is_due(env.now)) {
+            self.release_suback(env);
+        }
+        if self.reads_retained || !matches!(self.phase, Phase::Open | Phase::Scanning(_)) {
+            return;
+        }
+        if must_wait && !self.scans.is_empty() {
             return env.push(Action::SetTimer { at: env.now + BACKOFF, timer: Timer::Retained });
         }
         self.request_retained(env, 0);
@@ -201,14 +216,13 @@ impl Session {
     /// Asks JetStream for the current scan's next message. `repeats` counts the earlier attempts
     /// that have timed out.
     pub(crate) fn request_retained(&mut self, env: &mut Env<'_>, repeats: u8) {
-        let Some(RetainedScan { subject, next, .. }) = self.scans.current() else { return };
-        let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
+        let Some(scan) = self.scans.current() else { return };
+        let body =
+            json!({ "seq": scan.next, "next_by_subj": format!("{RETAINED}{}", scan.subject) });
         let request = Request::Api {
             call: "STREAM.MSG.GET.$MQTT_rmsgs".into(),
             body: body.to_string(),
-            // A subject has only one retained message.
-            flag: ringmesh_base::subject::has_wildcard(subject.as_bytes())
-                .then_some(FOLLOWING_HEADER),
+            flag: scan.has_wildcard().then_some(FOLLOWING_HEADER),
         };
         self.reads_retained = true;
         self.requests.repeat(env, Purpose::ReadRetained, request, repeats);
@@ -226,9 +240,10 @@ impl Session {
                 headers: &stored.headers(),
                 payload: &stored.payload(),
             };
-            scan.deliver(env, &first) && reply.following().all(|next| scan.deliver(env, &next))
+            let mut deliver = |message| scan.deliver(env, &mut self.phase, &message);
+            deliver(first) && reply.following().all(deliver)
         });
-        if !has_more {
+        if !has_more || !scan.has_wildcard() {
             self.scans.finish();
         }
         self.continue_scans(env);
@@ -236,8 +251,13 @@ impl Session {
 }
 
 impl RetainedScan {
+    /// Whether the scan can find more than one message, which is all that a subject has.
+    fn has_wildcard(&self) -> bool {
+        ringmesh_base::subject::has_wildcard(self.subject.as_bytes())
+    }
+
     /// Delivers the next matching message. Returns whether the scan goes on.
-    fn deliver(&mut self, env: &mut Env<'_>, message: &Record<'_>) -> bool {
+    fn deliver(&mut self, env: &mut Env<'_>, phase: &mut Phase, message: &Record<'_>) -> bool {
         // The scan covers only what was stored before the subscription. Later messages reach the
         // client through the subscription itself.
         if !self.covers(WallTime::from_unix_nanos(message.time), env.wall) {
@@ -249,7 +269,10 @@ impl RetainedScan {
         if let Some(retained) = Retained::of(message, self.qos, env)
             && !(is_wide && retained.subject.starts_with('$'))
         {
-            env.push(Action::Deliver(retained));
+            match phase {
+                Phase::Scanning(held) => held.push(retained),
+                _ => env.push(Action::Deliver(retained)),
+            }
         }
         true
     }

@@ -75,6 +75,11 @@ impl RetainedScans {
         self.current.is_none() && self.waiting.is_empty()
     }
 
+    /// Whether scans are waiting, and none is in progress. That is so only before their SUBACK.
+    pub(crate) fn is_unstarted(&self) -> bool {
+        self.current.is_none() && !self.waiting.is_empty()
+    }
+
     /// Frees up to `count` scans of a session that has closed.
     pub(crate) fn free_some(&mut self, count: usize) {
         self.current = None;
@@ -84,9 +89,10 @@ impl RetainedScans {
         }
     }
 
-    /// Ends the scan in progress.
+    /// Ends the scan in progress, and starts the next.
     pub(crate) fn finish(&mut self) {
         self.current = None;
+        self.current();
     }
 
     /// Cancels the scans of an unsubscribed `filter`. Call it for each `subject` of the filter.

@@ -26,6 +26,7 @@ use crate::publish::Inbound;
 use crate::request::EXPECTED_SEQUENCE;
 use crate::response::{ConsumerInfo, Failure};
 use crate::scans::RetainedScans;
+use crate::suback::HeldSuback;
 use crate::{Action, Change, Close, Env, Reply, Request, SessionKey, Tag, Will};
 
 /// The limit on unsent acknowledgements, and on requests in flight, per connection.
@@ -89,6 +90,8 @@ pub(crate) enum Phase {
     BetweenParts(Box<Change>),
     /// `packet`, a SUBACK, UNSUBACK or PINGRESP, waits for `remaining` shards to pass a barrier.
     Synchronizing { remaining: u32, packet: Vec<u8> },
+    /// A SUBACK waits for the retained messages of its filters.
+    Scanning(Box<HeldSuback>),
     /// The connection is closing after a JetStream failure, and acknowledges nothing more.
     Failed,
     /// The connection is closing because another connection has taken over the session.
@@ -236,8 +239,12 @@ impl Session {
     pub(crate) fn send_after_barrier(&mut self, env: &mut Env<'_>, packet: Vec<u8>) {
         let shards = std::mem::take(env.touched_shards);
         if shards.is_empty() {
-            self.phase = Phase::Open;
-            env.push(Action::Send(packet));
+            if self.scans.is_unstarted() {
+                self.phase = Phase::Scanning(Box::new(HeldSuback::new(env, packet)));
+            } else {
+                self.phase = Phase::Open;
+                env.push(Action::Send(packet));
+            }
             self.continue_scans(env);
         } else {
             self.phase = Phase::Synchronizing { remaining: shards.len(), packet };
@@ -266,6 +273,7 @@ impl Session {
             | Phase::Saving(_)
             | Phase::Reconciling(_)
             | Phase::BetweenParts(_)
+            | Phase::Scanning(_)
             | Phase::Failed
             | Phase::Replaced => {}
         }

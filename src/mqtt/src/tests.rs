@@ -497,6 +497,11 @@ fn suback_waits_for_consumers_the_record_and_other_shards() {
     }
     assert!(rig.session.is_blocked() && rig.sent.is_empty());
     rig.call(Session::on_barrier);
+    for _ in ["a.>", "a"] {
+        assert!(rig.session.is_blocked() && rig.sent.is_empty());
+        rig.call(|session, env| session.read_retained(env, false));
+        rig.respond("STREAM.MSG.GET.$MQTT_rmsgs", &error(10037));
+    }
     assert_eq!(rig.sent, b"\x90\x03\0\x09\x02");
 
     rig.actions.clear();
@@ -656,6 +661,18 @@ fn retained_scan_skips_reserved_topics_and_waits_for_a_slow_client() {
 }
 
 #[test]
+fn suback_waits_only_briefly_for_retained_messages() {
+    let mut rig = Rig::open(CONNECT_WITH_WILL, &mut Registry::default());
+    rig.subscribe("a", Qos::AtMostOnce);
+    for (millis, is_sent) in [(0, false), (249, false), (1, true)] {
+        rig.now = rig.now + Duration::from_millis(millis);
+        rig.call(|session, env| session.read_retained(env, false));
+        assert_eq!((!rig.sent.is_empty(), rig.session.is_blocked()), (is_sent, !is_sent));
+    }
+    assert_eq!(rig.requests.len(), 1);
+}
+
+#[test]
 fn retained_scan_waits_for_packet_ids() {
     let mut rig = Rig::open(CONNECT_WITH_WILL, &mut Registry::default());
     rig.subscribe("+", Qos::AtLeastOnce);
@@ -692,8 +709,8 @@ fn a_retained_message_of_nats_server_2_10_is_decoded() {
         let message =
             json!({ "subject": "$MQTT.rmsgs.a", "hdrs": encode(headers), "data": encode(record) });
         rig.respond("STREAM.MSG.GET.$MQTT_rmsgs", &json!({ "message": message }));
-        let found = match &rig.actions[0] {
-            Action::Deliver(retained) => Some((&retained.payload[..], retained.qos)),
+        let found = match rig.actions.first() {
+            Some(Action::Deliver(retained)) => Some((&retained.payload[..], retained.qos)),
             _ => None,
         };
         assert_eq!(found, expected.map(|qos| (&b"on"[..], qos)), "{record}");
