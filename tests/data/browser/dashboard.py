@@ -307,10 +307,17 @@ class Cluster:
             (second, "ORDERS", "billing"),
             (third, "ORDERS", "shipping"),
         ):
-            pull = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
             worker = Client(server, consumer, f"pulled.{consumer}")
-            worker.publish(pull, "10000000", reply=f"pulled.{consumer}")
             worker.respond("")
+
+            # A pull request ends with its stream's leader, so a worker keeps renewing it.
+            def pull(worker=worker, stream=stream, consumer=consumer):
+                request = json.dumps({"batch": 1_000_000, "expires": 2 * 10**9})
+                subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+                worker.publish(subject, request, reply=f"pulled.{consumer}")
+                time.sleep(1)
+
+            in_background(pull)
         for server in second, third:
             service = Client(server, "pricing", "quotes.>")
             service.send("SUB price.get pricing price\r\n")
