@@ -193,6 +193,12 @@ impl Rig {
         });
     }
 
+    /// Ends the current scan for retained messages.
+    fn find_no_retained(&mut self) {
+        self.call(|session, env| session.read_retained(env, false));
+        self.respond("STREAM.MSG.GET.$MQTT_rmsgs", &error(10037));
+    }
+
     fn acks(&mut self) -> Vec<(AckKind, u16)> {
         std::iter::from_fn(|| self.session.next_ack()).collect()
     }
@@ -228,8 +234,11 @@ fn a_session_subscribes_resumes_and_ends_in_parts() {
             let part = rig.actions.iter().filter(is_restored).count();
             assert!(part.max(rig.requests.len()) <= PART_FILTERS);
             restored += part;
-            if std::mem::take(&mut rig.actions).contains(&Action::Yield) {
+            let actions = std::mem::take(&mut rig.actions);
+            if actions.contains(&Action::Yield) {
                 rig.call(Session::on_turn);
+            } else if actions.contains(&Action::ReadRetained) {
+                rig.find_no_retained();
             } else if rig.session.is_blocked() {
                 assert!(rig.sent.is_empty(), "the acknowledgement follows the last part");
                 requests += usize::from(rig.requests[0].0.name().starts_with("CONSUMER."));
@@ -293,6 +302,7 @@ fn subscribing_again_right_after_connect_needs_no_write_and_no_consumer() {
         rig.now = rig.now + Duration::from_secs(seconds);
         rig.subscribe("a", qos);
         (0..requests).for_each(|_| rig.respond("", &accepted));
+        rig.find_no_retained();
         assert!(rig.requests.is_empty() && rig.sent.ends_with(&[0, 9, qos.bits()]));
     }
 }
@@ -499,8 +509,7 @@ fn suback_waits_for_consumers_the_record_and_other_shards() {
     rig.call(Session::on_barrier);
     for _ in ["a.>", "a"] {
         assert!(rig.session.is_blocked() && rig.sent.is_empty());
-        rig.call(|session, env| session.read_retained(env, false));
-        rig.respond("STREAM.MSG.GET.$MQTT_rmsgs", &error(10037));
+        rig.find_no_retained();
     }
     assert_eq!(rig.sent, b"\x90\x03\0\x09\x02");
 
