@@ -158,11 +158,11 @@ fn highly_compressed_input_is_decoded_incrementally() {
     let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
     let mut other = WebSocket::new(negotiated, Vec::new(), LIMITS);
     let mut decoded = Vec::new();
-    let mut progress = other.open(&mut deflate, &wire[..20_000], &mut decoded).unwrap();
+    let (first, mut rest) = wire.split_at(wire.len() / 2);
+    let mut progress = other.open(&mut deflate, first, &mut decoded).unwrap();
     let mut all = decoded.len();
     assert!(other.buffered_bytes() > 0);
     // New input is queued behind the buffered input.
-    let mut rest = &wire[20_000..];
     while progress == Progress::Paused || !rest.is_empty() {
         decoded.clear();
         progress = other.open(&mut deflate, std::mem::take(&mut rest), &mut decoded).unwrap();

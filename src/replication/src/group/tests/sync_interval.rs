@@ -227,7 +227,15 @@ fn a_group_returns_with_a_prefix_after_all_have_lost_power() {
 
 #[test]
 fn a_follower_that_had_heard_of_lost_commits_becomes_current() {
-    let mut cluster = cluster(0, &ALL);
+    // A power loss keeps a random part of what was not synced.
+    assert!(
+        (0..8).any(loses_commits_that_a_follower_has_heard_of),
+        "the disks have kept everything"
+    );
+}
+
+fn loses_commits_that_a_follower_has_heard_of(seed: u64) -> bool {
+    let mut cluster = cluster(seed, &ALL);
     // A congested follower gets heartbeats, but no entries.
     cluster.servers[2].health = Some(DiskHealth::Congested);
     cluster.run(300);
@@ -239,7 +247,7 @@ fn a_follower_that_had_heard_of_lost_commits_becomes_current() {
     (0..2).for_each(|server| cluster.crash(server, true));
     (0..2).for_each(|server| cluster.boot(server));
     cluster.converge(0);
-    assert!(cluster.groups[0].model.acknowledged < 9, "the disks have kept everything");
+    cluster.groups[0].model.acknowledged < 9
 }
 
 #[test]
