@@ -306,6 +306,20 @@ fn a_retained_message_precedes_what_is_published_after_the_suback() {
 }
 
 #[test]
+fn a_subscription_works_while_the_retained_messages_cannot_be_read() {
+    // The request then has a subscriber, but gets no response.
+    let mapping = r#"mappings { "$JS.API.STREAM.MSG.GET.$MQTT_rmsgs": void }"#;
+    let server = Server::start(Kind::DEFAULT, r#"js_api_timeout: "10m""#, mapping);
+    let mut nats = server.nats();
+    nats.subscribe("void");
+    nats.flush();
+    let mut client = server.connect("s");
+    client.subscribe("a", 0);
+    client.expect_nothing();
+    assert_eq!(nats.take_all().len(), 1);
+}
+
+#[test]
 fn retained_messages_are_read_in_batches() {
     const COUNT: usize = 1000;
     let server = Server::start(Kind::DEFAULT, "", "");

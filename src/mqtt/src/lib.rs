@@ -41,7 +41,7 @@
 //! | `packet_ids` | the packet ids of QoS 2 deliveries, which outlive a connection |
 //! | `releases` | QoS 2 messages that outlive their publisher's connection |
 //! | `subscribe` | subscriptions and their consumers |
-//! | `retained`, `scans`, `suback` | retained messages |
+//! | `retained`, `scans` | retained messages |
 //! | `disconnect` | wills and session cleanup |
 //! | `request`, `response` | the formats of JetStream requests and responses |
 //! | `node`, `registry` | the state of a shard, and of the whole server |
@@ -75,7 +75,6 @@ mod response;
 mod retained;
 mod scans;
 mod session;
-mod suback;
 mod subscribe;
 
 #[cfg(test)]

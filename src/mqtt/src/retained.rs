@@ -3,6 +3,11 @@
 //! The stream `$MQTT_rmsgs` keeps the last retained message of each topic. After a SUBSCRIBE, the
 //! session scans that stream for matching topics. It reads a batch at a time, and pauses while the
 //! client is slow. From nats-server, a batch is one message.
+//!
+//! Say a client gets its SUBACK, and another client then publishes a new value. If the retained
+//! value were still being read, it would arrive last, and the subscriber would be left with the
+//! older one. So the SUBACK goes out with the first batch. Holding that back for further batches
+//! would only let more live messages overtake it.
 
 use std::time::Duration;
 
@@ -26,6 +31,8 @@ use crate::{Action, Env, Reply, Request, Session, Timer, subjects};
 
 /// The delay before the next read while the client is slow.
 const BACKOFF: Duration = Duration::from_millis(5);
+/// The longest wait of a SUBACK. Subscriptions must also work while the stream has no leader.
+const SUBACK_WAIT_MAX: Duration = Duration::from_millis(250);
 /// More than the messages that fit into one batch.
 const BATCH_IDS: usize = 2048;
 /// The configured user that published a retained message.
@@ -181,30 +188,29 @@ impl Session {
         if self.scans.current().is_some() {
             env.push(Action::ReadRetained);
         } else {
-            self.release_suback(env);
+            release_suback(&mut self.phase, env);
         }
     }
 
-    fn release_suback(&mut self, env: &mut Env<'_>) {
-        match std::mem::replace(&mut self.phase, Phase::Open) {
-            Phase::Scanning(held) => held.send(env),
-            phase => self.phase = phase,
-        }
+    /// Makes a SUBACK wait for the scans that its packet has queued.
+    pub(crate) fn hold_suback(&mut self, env: &mut Env<'_>, packet: Vec<u8>) {
+        let until = env.now + SUBACK_WAIT_MAX;
+        self.phase = Phase::Scanning { packet, until };
+        env.push(Action::SetTimer { at: until, timer: Timer::Retained });
     }
 
     /// Requests the next retained message, or waits if the client `is_slow`. Does nothing while a
     /// read is in flight (`reads_retained`) or a packet is being applied: the scans resume
     /// afterwards.
     pub fn read_retained(&mut self, env: &mut Env<'_>, is_slow: bool) {
-        let held = if let Phase::Scanning(held) = &self.phase { Some(held) } else { None };
         // A socket holds more small messages than there are packet ids, and a retained message that
         // finds no id is lost.
-        let ids = BATCH_IDS + held.map_or(0, |held| held.ids());
-        let must_wait = is_slow || env.link.as_ref().is_some_and(|link| link.unused_ids() < ids);
-        if held.is_some_and(|held| must_wait || held.is_due(env.now)) {
-            self.release_suback(env);
+        let must_wait =
+            is_slow || env.link.as_ref().is_some_and(|link| link.unused_ids() < BATCH_IDS);
+        if matches!(self.phase, Phase::Scanning { until, .. } if must_wait || env.now >= until) {
+            release_suback(&mut self.phase, env);
         }
-        if self.reads_retained || !matches!(self.phase, Phase::Open | Phase::Scanning(_)) {
+        if self.reads_retained || !matches!(self.phase, Phase::Open | Phase::Scanning { .. }) {
             return;
         }
         if must_wait && !self.scans.is_empty() {
@@ -250,6 +256,14 @@ impl Session {
     }
 }
 
+/// Sends the SUBACK that waits, if there is one.
+fn release_suback(phase: &mut Phase, env: &mut Env<'_>) {
+    if let Phase::Scanning { packet, .. } = phase {
+        env.push(Action::Send(std::mem::take(packet)));
+        *phase = Phase::Open;
+    }
+}
+
 impl RetainedScan {
     /// Whether the scan can find more than one message, which is all that a subject has.
     fn has_wildcard(&self) -> bool {
@@ -269,10 +283,8 @@ impl RetainedScan {
         if let Some(retained) = Retained::of(message, self.qos, env)
             && !(is_wide && retained.subject.starts_with('$'))
         {
-            match phase {
-                Phase::Scanning(held) => held.push(retained),
-                _ => env.push(Action::Deliver(retained)),
-            }
+            release_suback(phase, env);
+            env.push(Action::Deliver(retained));
         }
         true
     }

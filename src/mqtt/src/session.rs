@@ -26,7 +26,6 @@ use crate::publish::Inbound;
 use crate::request::EXPECTED_SEQUENCE;
 use crate::response::{ConsumerInfo, Failure};
 use crate::scans::RetainedScans;
-use crate::suback::HeldSuback;
 use crate::{Action, Change, Close, Env, Reply, Request, SessionKey, Tag, Will};
 
 /// The limit on unsent acknowledgements, and on requests in flight, per connection.
@@ -90,8 +89,8 @@ pub(crate) enum Phase {
     BetweenParts(Box<Change>),
     /// `packet`, a SUBACK, UNSUBACK or PINGRESP, waits for `remaining` shards to pass a barrier.
     Synchronizing { remaining: u32, packet: Vec<u8> },
-    /// A SUBACK waits for the retained messages of its filters.
-    Scanning(Box<HeldSuback>),
+    /// `packet`, a SUBACK, waits for the first retained message of its filters, at most `until`.
+    Scanning { packet: Vec<u8>, until: Time },
     /// The connection is closing after a JetStream failure, and acknowledges nothing more.
     Failed,
     /// The connection is closing because another connection has taken over the session.
@@ -240,7 +239,7 @@ impl Session {
         let shards = std::mem::take(env.touched_shards);
         if shards.is_empty() {
             if self.scans.is_unstarted() {
-                self.phase = Phase::Scanning(Box::new(HeldSuback::new(env, packet)));
+                self.hold_suback(env, packet);
             } else {
                 self.phase = Phase::Open;
                 env.push(Action::Send(packet));
@@ -273,7 +272,7 @@ impl Session {
             | Phase::Saving(_)
             | Phase::Reconciling(_)
             | Phase::BetweenParts(_)
-            | Phase::Scanning(_)
+            | Phase::Scanning { .. }
             | Phase::Failed
             | Phase::Replaced => {}
         }

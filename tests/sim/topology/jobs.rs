@@ -398,6 +398,19 @@ fn a_leaf_node_gains_nothing_by_calling_its_job_stranded() {
 }
 
 #[test]
+fn an_isolated_leaf_node_gets_its_stranded_job_back() {
+    let mappings = with_mappings("jobs: [{ destination: canary, weight: 50 }]");
+    let mut world = World::start_with(0, &layout(&[TOP], 0, &[], 0), true, &mappings);
+    let fields = format!(r#""user":"E","pass":"E","name":"mock","isolate":true,{CURRENT}"#);
+    let leaf = world.mock(0, &fields, "LS+ jobs q 1\r\n");
+    let line = "LMSG jobs || q _ringmesh_trail_SAAAAAAAA";
+    leaf.send(format!("{line} 1\r\n1\r\n").as_bytes());
+    world.network.run_for(PROPAGATION);
+    let output = String::from_utf8(leaf.take()).unwrap();
+    assert!(output.contains(line), "{output}");
+}
+
+#[test]
 fn a_client_cannot_name_its_group_like_a_trail() {
     let mut world = World::start(0, &layout(&[TOP], 0, &[], 0), false);
     world.publisher.subscribe("jobs _ringmesh_trail_N", 2);

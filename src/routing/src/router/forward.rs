@@ -385,7 +385,8 @@ pub(super) fn may_go_to_leaf(
     }
     // Withholding interest does not keep leaf nodes apart: one subscriber on this server draws
     // their messages here, where they match the subscriptions of all the others.
-    if leaf.is_isolated && message.origin.provenance().is_from_leaf_connection() {
+    // A stranded message that goes back to its sender reaches no other leaf node.
+    if leaf.is_isolated && !is_sender && message.origin.provenance().is_from_leaf_connection() {
         // In the system account, these are the servers' own messages, which no user misses.
         if message.account != AccountId::SYSTEM && !leaf.has_withheld.replace(true) {
             links.withheld_by.set(Some(Rule::IsolatedLeaf));

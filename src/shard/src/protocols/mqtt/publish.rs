@@ -246,6 +246,8 @@ impl MqttDriver<'_> {
             link.is_slow(account, marks) || link.held_bytes() > marks.high_water
         });
         self.drive(slot, |session, env| session.read_retained(env, is_slow));
+        // A SUBACK may have stopped waiting.
+        self.resume_if_unblocked(slot);
     }
 
     /// Sends a retained message if its publisher and the subscriber are both allowed its topic.
