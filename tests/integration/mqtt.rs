@@ -316,6 +316,7 @@ fn a_subscription_works_while_the_retained_messages_cannot_be_read() {
     let mut client = server.connect("s");
     client.subscribe("a", 0);
     client.expect_nothing();
+    nats.flush();
     assert_eq!(nats.take_all().len(), 1);
 }
 
