@@ -286,6 +286,7 @@ fn clearing_a_retained_message_spares_the_next_one() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the server is a process, on the real clock")]
 fn a_retained_message_precedes_what_is_published_after_the_suback() {
     let server = Server::start(Kind::Ringmesh { shards: 4 }, "", "");
     let mut publisher = server.connect("p");
