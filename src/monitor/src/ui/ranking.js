@@ -84,8 +84,10 @@ export function judge(members, pauses, consumer) {
     // Where jobs take minutes, so does the silence. Such a worker hangs once its job has expired,
     // and so waits for a worker again. nats-server reports neither jobs nor waiting messages.
     const hasExpired = consumer && !consumer.oldest_job && consumer.oldest_pending_us > 0;
+    // Once another worker has done the expired job, it is evidence for a minute more.
+    const owesJob = consumer?.ack_pending > 0 || silence < JOB_SILENCE_MIN.pending + 1000 * MS * MEMORY_SECONDS;
     const hangs = consumer
-      ? consumer.ack_pending > 0 && (hasExpired ? silence >= JOB_SILENCE_MIN.expired : silence >= JOB_SILENCE_MIN.pending && longest > 0 && silence > SLOWER * longest)
+      ? owesJob && (hasExpired ? silence >= JOB_SILENCE_MIN.expired : silence >= JOB_SILENCE_MIN.pending && longest > 0 && silence > SLOWER * longest)
       : lost >= 2 && silence >= LATE_NANOS && silence > SLOWER * most([figureOf(recent(member), "max")]) && members.some(({ responses }) => responses > 0);
     const slow = SLOWNESS.map(({ figure, samples, margin }, index) => {
       const delay = figureOf(recent(member), figure);
@@ -239,7 +241,7 @@ export function rank(sources) {
     const failure = entry.suspects?.some(({ verdict }) => verdict.delay === undefined) ? LATE_NANOS : 0;
     // A service that calls a slow one is as slow, so a row that names somebody goes first. A consumer
     // that is read only at night has a backlog of hours, for which no client waits.
-    const own = entry.suspects?.length > 0 ? 2 * entry.delay : entry.row.isAbandoned ? Math.min(entry.delay, 2 * LATE_NANOS) : entry.delay;
+    const own = entry.suspects?.length > 0 ? 2 * most([entry.delay, entry.suspects[0].verdict.delay]) : entry.row.isAbandoned ? Math.min(entry.delay, 2 * LATE_NANOS) : entry.delay;
     entry.weight = most([own, failure, symptoms[0]?.weight]);
     entry.isAlarming ??= entry.delay >= LATE_NANOS;
     return isListed(entry) || symptoms.length > 0 ? [entry, ...symptoms] : [];
