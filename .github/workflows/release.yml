@@ -18,7 +18,7 @@ defaults:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v7
         with:
@@ -28,6 +28,11 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
+      # scripts/build-guided trains on benches/breadth.
+      - uses: actions/setup-go@v7
+        with:
+          go-version-file: benches/breadth/go.mod
+          cache: false
       - name: Check that the tag, the version and the changelog agree
         if: github.event_name == 'push'
         run: scripts/release-notes "${GITHUB_REF_NAME#v}"
@@ -38,6 +43,7 @@ jobs:
           sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user podman skopeo \
             debian-archive-keyring debootstrap systemd-container tzdata tzdata-legacy
           rustup target add aarch64-unknown-linux-gnu
+          rustup component add llvm-tools
       - run: scripts/package
         env:
           RINGMESH_REQUIRE_TOOLS: 1

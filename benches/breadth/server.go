@@ -135,7 +135,12 @@ func (s *server) start() {
 func (s *server) kill() {
 	if s.process != nil {
 		s.earlierCPU = s.cpu()
-		s.process.Process.Kill()
+		// An instrumented build writes its counters only when it exits by itself.
+		if os.Getenv("LLVM_PROFILE_FILE") == "" {
+			s.process.Process.Kill()
+		} else {
+			s.process.Process.Signal(syscall.SIGINT)
+		}
 		<-s.exited
 		s.process = nil
 	}
