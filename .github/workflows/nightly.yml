@@ -41,7 +41,9 @@ jobs:
       - if: matrix.step == 'deny'
         uses: taiki-e/install-action@cargo-deny
       - if: matrix.step == 'package'
-        run: sudo apt-get install -y debian-archive-keyring debootstrap systemd-container tzdata-legacy
+        run: |
+          sudo apt-get install -y debian-archive-keyring debootstrap systemd-container tzdata-legacy
+          rustup component add llvm-tools
       - if: matrix.step == 'kernels'
         run: >
           sudo apt-get install -y --no-install-recommends
