@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use ringmesh_auth::HashJob;
 use ringmesh_base::ids::{ConnId, ShardId};
-use ringmesh_conn::route::{RouteCommand, RouteEvent, RouteLane};
+use ringmesh_conn::route::{RouteCommand, RouteEvent};
+use ringmesh_proto::route::RouteLane;
 use ringmesh_proto::route_info::MESSAGE_TRACES;
 use ringmesh_ring::Time;
 

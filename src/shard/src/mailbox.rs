@@ -275,11 +275,12 @@ impl Engine {
         self.routing.incoming.has_more = false;
         let mut batches = 0;
         // Whoever sends a command also rings the doorbell, so an own turn follows.
-        while self.cx.turn == Turn::Own
-            && let Some(command) = self.cx.mail.next_command()
-        {
-            self.on_command(command, sample);
-            self.reader().resume_woken();
+        if self.cx.turn == Turn::Own {
+            self.run_route_commands();
+            while let Some(command) = self.cx.mail.next_command() {
+                self.on_command(command, sample);
+                self.reader().resume_woken();
+            }
         }
         let bulk_work = self.flow.bulk_work(&self.cx);
         self.flow.budget.begin_part(bulk_work.min(self.cx.work_per_turn() / BUDGET_DIVISOR));
@@ -328,6 +329,8 @@ impl Engine {
                 self.flow.budget.spend_change();
                 self.subscriptions().on_shard_interest(from, side, &key, weight);
             }
+            ShardMessage::FollowLane(lane) => self.subscriptions().on_follow(from, lane),
+            ShardMessage::LanePage { is_last } => self.route().on_lane_page(from, is_last),
             ShardMessage::NewInterest(key) => self.routing.router.note_new_interest(key),
             ShardMessage::IndexChange(deferred) => {
                 self.flow.budget.spend_change();

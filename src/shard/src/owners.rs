@@ -53,6 +53,7 @@ use crate::scheduling::memory_limit::MemoryLimit;
 use crate::scheduling::timers::Timers;
 use crate::subscriptions::cluster_barrier::Barriers;
 use crate::subscriptions::fences::OwnFences;
+use crate::subscriptions::followers::Followers;
 use crate::subscriptions::shard_barrier::Relays;
 use crate::subscriptions::teardown::Teardowns;
 use crate::telemetry::log::RuleThrottle;
@@ -213,6 +214,8 @@ pub(crate) struct Routing {
     pub(crate) router: Router,
     /// The interest that other shards and servers are told about.
     pub(crate) interest: InterestTables,
+    /// The other shards that need this shard's plain interest for their routes.
+    pub(crate) followers: Followers,
     /// Whether the other shards have read the interest that was posted to them.
     pub(crate) unread: crate::subscriptions::indexing::Unread,
     /// The number of subscriptions that the server itself holds, for example for JetStream.
@@ -251,6 +254,7 @@ impl Routing {
         Self {
             router,
             interest: InterestTables::new(cx.seed),
+            followers: Followers::new(options),
             unread: crate::subscriptions::indexing::Unread::default(),
             internal_subscriptions: 0,
             shard_scoped: BTreeMap::new(),

@@ -5,7 +5,7 @@ use std::fmt;
 use ringmesh_test_support::client::await_interest_all;
 use ringmesh_test_support::layout::{layouts, on_each};
 use ringmesh_test_support::{Client, Cluster, Layout, Plan, await_interest, on_each_layout};
-use ringmesh_test_support::{Kind, poll};
+use ringmesh_test_support::{Kind, NodePlan, eventually, poll};
 
 /// These accounts hash to different routes for pool sizes 3 and 5.
 const ACCOUNTS: [&str; 4] = ["A", "C", "ACC1", "D"];
@@ -453,5 +453,35 @@ fn rolling_reloads_that_replace_an_account_lose_no_interest_and_leave_none_behin
             ["T0", "T1"].iter().any(|name| routez.contains(&format!("\"account\":\"{name}\"")))
         };
         assert!(poll(|| (!of_removed_accounts()).then_some(())).is_some());
+    }
+}
+
+/// A reload moves each account to a route on another shard, which has not heard of its subscribers.
+#[test]
+fn earlier_subscriptions_follow_their_account_to_another_route() {
+    let plan = Plan::new(&Layout(vec![Kind::Ringmesh { shards: 8 }; 2])).top(&accounts());
+    let mut cluster = plan.start();
+    let mut pairs = ACCOUNTS.map(|account| [0, 1].map(|node| login(&cluster, node, account)));
+    let changes: [fn(&mut NodePlan); 4] = [
+        |node| node.accounts = vec!["A".to_owned(), "D".to_owned()],
+        |node| node.accounts.clear(),
+        |node| node.pool_size = Some(5),
+        |node| node.pool_size = Some(2),
+    ];
+    for change in changes {
+        let subscribe = |[server, client]: &mut [Client; 2]| {
+            let sid = server.subscribe("early");
+            await_interest(client, server);
+            sid
+        };
+        let sids = pairs.each_mut().map(subscribe);
+        (0..2).for_each(|node| cluster.reload(node, change));
+        cluster.await_full_mesh();
+        for ([server, client], sid) in pairs.iter_mut().zip(sids) {
+            await_interest(client, server);
+            eventually("the interest has moved", || !client.has_no_responders("early"));
+            server.unsubscribe(sid);
+            eventually("it was counted once", || client.has_no_responders("early"));
+        }
     }
 }

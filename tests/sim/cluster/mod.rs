@@ -9,6 +9,7 @@
 mod balancing;
 mod client;
 mod clocks;
+mod following;
 mod harness;
 mod history;
 pub mod node;

@@ -23,7 +23,8 @@ pub const SYNC_BATCH_SIZE: usize = 4096;
 
 /// The aggregated interest that a shard advertises.
 pub struct InterestTables {
-    /// The interest of the clients of all shards, which is advertised over routes.
+    /// The interest of the clients of all shards, which is advertised over routes. It is complete
+    /// for the accounts that this shard's routes carry.
     pub local: LocalInterest,
     /// The interest of the clients behind this shard's routes, which is advertised to other shards.
     pub routed: LocalInterest,

@@ -16,6 +16,4 @@ pub use event::RouteEvent;
 pub use heartbeat::{Heartbeat, Signs};
 pub use interest::{InterestView, Received, RouteInterest, SyncProgress, Update};
 pub use options::{RouteOptions, RouteTls};
-pub use session::{
-    PINGS_MAX, PingSent, Redial, Registration, Route, RouteLane, RoutePhase, SubjectRule,
-};
+pub use session::{PINGS_MAX, PingSent, Redial, Registration, Route, RoutePhase, SubjectRule};

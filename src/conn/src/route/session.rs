@@ -15,7 +15,7 @@ use std::time::Duration;
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::{AccountId, ShardSet};
 use ringmesh_base::{api, subject};
-use ringmesh_proto::route::pool_index;
+use ringmesh_proto::route::{RouteLane, pool_index};
 use ringmesh_proto::route_info::RouteConnect;
 use ringmesh_ring::{Time, Token};
 use ringmesh_transport::{Compression, Mode, Transport};
@@ -29,17 +29,6 @@ use crate::peer::Dialect;
 /// The maximum number of outstanding PINGs of a route, in each direction. Further PINGs are merged
 /// or skipped, and the route stays open.
 pub const PINGS_MAX: usize = 1024;
-
-/// The accounts that a route carries.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RouteLane {
-    /// The accounts that hash to this pool index.
-    Pool(u16),
-    /// One pinned account, which control lines omit.
-    Account(String),
-    /// All accounts, because the peer does not support pooling.
-    Unpooled,
-}
 
 /// The handshake state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,17 +136,12 @@ impl Registration {
     /// By account index, whether the account is in the lane. Accounts that are not pinned are
     /// hashed over `pool_size` routes.
     fn carried(&self, accounts: &Accounts, pool_size: u16) -> Box<[bool]> {
-        accounts
-            .iter()
-            .map(|(_, account)| match &self.lane {
-                RouteLane::Unpooled => true,
-                RouteLane::Account(name) => **name == *account.name,
-                RouteLane::Pool(index) => {
-                    !self.pinned_accounts.iter().any(|name| **name == *account.name)
-                        && pool_index(account.name.as_bytes(), pool_size) == *index
-                }
-            })
-            .collect()
+        let is_pooled = matches!(self.lane, RouteLane::Pool(_));
+        let carries = |name: &str| {
+            self.lane.includes(name, pool_index(name.as_bytes(), pool_size))
+                && !(is_pooled && self.pinned_accounts.iter().any(|pinned| pinned == name))
+        };
+        accounts.iter().map(|(_, account)| carries(&account.name)).collect()
     }
 
     /// The account of a dedicated route, if this server knows it.

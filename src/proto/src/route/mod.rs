@@ -31,7 +31,7 @@ mod queues;
 pub use backlog::{Backlog, Recipients, encode_backlog};
 pub use encode::{RoutedHead, encode_interest, encode_leaf_interest, interest_len_max};
 pub use leaf::{next_of_leaf, next_of_leaf_handshake};
-pub use naming::{ack_scope, node_hash, pool_index};
+pub use naming::{RouteLane, ack_scope, node_hash, pool_index};
 pub use queues::{QueueNames, Queues};
 
 /// One operation of another server. All slices borrow the receive buffer.

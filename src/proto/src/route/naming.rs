@@ -4,6 +4,30 @@
 
 use sha2::{Digest, Sha256};
 
+/// The accounts that a route carries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RouteLane {
+    /// The accounts that hash to this pool index.
+    Pool(u16),
+    /// One pinned account, which control lines omit.
+    Account(String),
+    /// All accounts, because the peer does not support pooling.
+    Unpooled,
+}
+
+impl RouteLane {
+    /// Whether the lane can carry an account whose [`pool_index`] is `index`. A pooled route does
+    /// so only while the account is not pinned.
+    #[must_use]
+    pub fn includes(&self, account: &str, index: u16) -> bool {
+        match self {
+            Self::Pool(own) => *own == index,
+            Self::Account(name) => name == account,
+            Self::Unpooled => true,
+        }
+    }
+}
+
 /// Which connection of a pool carries an account: FNV-1a of its name, modulo the size of the pool.
 ///
 /// The index is 0 for a pool size of 0 or 1.

@@ -80,6 +80,17 @@ impl LocalInterest {
     /// Adds `change` subscribers, or removes them if it is negative. Returns the sums before and
     /// after.
     pub fn change(&mut self, part: Part, key: impl AsKey, change: i32) -> (Sum, Sum) {
+        let (_, before, after) = self.change_in_slot(part, key, change);
+        (before, after)
+    }
+
+    /// Like [`change`](Self::change), and also returns the slot that the entry has or had.
+    pub fn change_in_slot(
+        &mut self,
+        part: Part,
+        key: impl AsKey,
+        change: i32,
+    ) -> (usize, Sum, Sum) {
         let slot = self.slot(key);
         let entry = self.entries[slot.index()].as_mut().expect("the slot is occupied");
         let sum = &mut entry.sum;
@@ -93,7 +104,7 @@ impl LocalInterest {
         if after == Sum::default() {
             self.remove(slot);
         }
-        (before, after)
+        (slot.index(), before, after)
     }
 
     /// The current counts of a key.
@@ -152,6 +163,14 @@ impl LocalInterest {
     pub fn range(&self, slots: Range<usize>) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
         let entries = self.entries.get(slots).unwrap_or_default().iter().flatten();
         entries.map(|entry| (entry.key(), entry.sum))
+    }
+
+    /// The keys in a range of slots that have [own](Sum::own) subscribers, each with its slot.
+    pub fn own_keys(&self, slots: Range<usize>) -> impl Iterator<Item = (usize, &SharedKey)> {
+        slots.filter_map(|slot| {
+            let entry = self.entries.get(slot)?.as_ref()?;
+            (entry.sum.own > 0).then_some((slot, &entry.key))
+        })
     }
 
     /// All entries.

@@ -19,6 +19,16 @@ use crate::handshake::dial::Target;
 use crate::resume::Destination;
 
 impl Engine {
+    /// Carries out the route commands that do not have to wait.
+    pub(crate) fn run_route_commands(&mut self) {
+        while let Some(command) = self.route().next_command() {
+            if let Err((slot, end)) = self.route().on_command(command) {
+                self.closer().close(slot, end);
+            }
+            self.reader().resume_woken();
+        }
+    }
+
     pub(crate) fn on_command(&mut self, command: ShardCommand, sample: crate::SampleSocket<'_>) {
         match command {
             // The result of a bcrypt password check. With a token, it is for a connection that is
@@ -91,9 +101,8 @@ impl Engine {
                 self.dialer().dial(dial, Destination { address, tls_name: None, target }, resumes);
             }
             ShardCommand::Route(command) => {
-                if let Err((slot, end)) = self.route().on_command(command) {
-                    self.closer().close(slot, end);
-                }
+                self.peers.routes.commands.push(command);
+                self.run_route_commands();
             }
             ShardCommand::Internal(command) => self.pipeline().on_internal_command(command),
             ShardCommand::RequestPack { link, reply, digest } => {
@@ -148,6 +157,7 @@ impl Reloader<'_> {
         let before = std::mem::replace(&mut self.cx.options, options);
         // If the reload adds the first leaf node remote, build the table of interest to send it.
         self.subscriptions().retain_total_interest(&before);
+        self.subscriptions().update_followers();
         // Cached control lines were validated under the old options.
         self.conns.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
         self.routing.incoming.invalidate_publish_cache();

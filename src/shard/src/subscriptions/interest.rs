@@ -14,12 +14,13 @@
 //!
 //! Each protocol filters and encodes what it sends; the tables are in [`ringmesh_conn::peer`].
 //!
-//! The plain interest of clients and routes goes into the index that all routers read. It is posted
-//! only if the server is configured for connections that the table above lists for it.
+//! The plain interest of clients and routes goes into the index that all routers read. It is posted to
+//! all shards only on a server with leaf nodes or gateways. For routes, it is posted to the shards
+//! that [follow](super::followers) the account.
 //!
-//! Every shard applies each posted change to its own tables, and notifies its own connections. The
-//! tables of all shards therefore converge. A change that several tables may store is first turned
-//! into a [`SharedKey`], so that its subject is copied once per server.
+//! A shard applies each posted change to its own tables, and notifies its own connections. A change
+//! that several tables may store is first turned into a [`SharedKey`], so that its subject is copied
+//! once per server.
 //!
 //! The tables count interest per subject and queue group. Each entry has two *parts*, `Own` and
 //! `Others`. The table `local` decides what routes are told. There, `Own` counts this shard's
@@ -45,25 +46,31 @@ impl Subscriptions<'_> {
     /// Propagates an interest change of this shard's clients. Returns the shards that must have
     /// caught up with their mailboxes before the client gets its next PONG.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
-        let may_defer = self.routing.unread.is_pending();
-        let others = self.share(Side::Clients, key, change);
+        let all = self.cx.mail.others();
+        let deferring = if self.routing.unread.is_pending() { all } else { ShardSet::NONE };
+        let mut others = self.share(Side::Clients, key, change);
         // Without other shards to tell and without routes, only leaf nodes and gateways can need to
         // know.
         if others.is_empty() && !self.cx.options.routes.enabled {
             self.update_total_interest(key, change, InterestSource::Clients);
-            return if may_defer { self.cx.mail.others() } else { ShardSet::NONE };
+            return deferring;
         }
         let shared = key.share();
         self.update_total_interest(&shared, change, InterestSource::Clients);
-        let (before, after) = self.routing.interest.local.change(Part::Own, &shared, change);
+        let table = &mut self.routing.interest.local;
+        let (slot, before, after) = table.change_in_slot(Part::Own, &shared, change);
+        if others != all {
+            others =
+                self.routing.followers.of(all, self.cx.options.accounts.name(key.account), slot);
+        }
         if must_announce(&key, before.own, after.own) {
-            self.post_interest(Side::Clients, &shared, after.own);
+            self.post_interest(others, Side::Clients, &shared, after.own);
         }
         crate::protocols::route::send_interest(self, None, key, before.all(), after.all());
-        // The client's next PONG must wait for all other shards, even if nothing was posted just
-        // now. Another client may have made the first subscription to this subject, and that update
-        // may still be in a mailbox.
-        others
+        // The client's next PONG must wait for those shards, even if nothing was posted just now.
+        // Another client may have made the first subscription to this subject, and that update may
+        // still be in a mailbox.
+        others | deferring
     }
 
     /// Propagates an interest change of route peers.
@@ -75,18 +82,18 @@ impl Subscriptions<'_> {
         self.update_total_interest(&shared, change, InterestSource::Routes(None));
         let (before, after) = self.routing.interest.routed.change(Part::Own, &shared, change);
         if must_announce(&key, before.own, after.own) {
-            self.post_interest(Side::Routes, &shared, after.own);
+            self.post_interest(self.cx.mail.others(), Side::Routes, &shared, after.own);
         }
     }
 
-    /// Enters a change in the index, if it belongs there. Returns the shards that need it posted.
+    /// Enters a change in the index, if it belongs there. Returns the shards that need it posted
+    /// even if they have no route.
     fn share(&mut self, side: Side, key: InterestKey<'_>, change: i32) -> ShardSet {
         if !self.routing.router.is_indexed(key) {
             return self.cx.mail.others();
         }
         self.index(side, key, change);
-        let is_for_routes = side == Side::Clients && self.cx.options.routes.enabled;
-        if is_for_routes || self.has_total() { self.cx.mail.others() } else { ShardSet::NONE }
+        if self.has_total() { self.cx.mail.others() } else { ShardSet::NONE }
     }
 
     /// Whether the table `total` is maintained.
@@ -94,11 +101,11 @@ impl Subscriptions<'_> {
         self.routing.interest.retains_total || self.cx.options.has_leafs_or_gateways()
     }
 
-    /// Sends the other shards the new weight of an interest: this shard's total count for `key`.
-    fn post_interest(&mut self, side: Side, key: &SharedKey, weight: u32) {
+    /// Sends `shards` the new weight of an interest: this shard's total count for `key`.
+    fn post_interest(&mut self, shards: ShardSet, side: Side, key: &SharedKey, weight: u32) {
         self.flow.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, key.share(), weight);
-        self.cx.mail.post_all(self.cx.mail.others(), message);
+        self.cx.mail.post_all(shards, message);
         let key = key.key();
         let is_posted_plain = key.queue.is_none() && !self.routing.router.is_indexed(key);
         if weight > 0 && (is_posted_plain || key.is_fence()) {
@@ -291,27 +298,27 @@ impl Subscriptions<'_> {
             return;
         }
         let router = &self.routing.router;
-        let mut unposted = Vec::new();
         for (owner, key, weight) in router.all_interest() {
-            let (part, side, table) = match owner {
+            let (part, table, is_counted) = match owner {
                 Owner::Internal(id) if tables.unannounced.contains(&id) => continue,
-                owner if owner.is_routed() => (Part::Others, Side::Routes, &mut tables.routed),
-                _ => (Part::Own, Side::Clients, &mut tables.local),
+                owner if owner.is_routed() => (Part::Others, &mut tables.routed, false),
+                _ => (Part::Own, &mut tables.local, self.cx.options.routes.enabled),
             };
             tables.total.change(part, key, weight.cast_signed());
             // The other shards have had no reason to hear of this interest so far.
-            let was_posted = side == Side::Clients && self.cx.options.routes.enabled;
-            if router.is_indexed(key) && !was_posted && !owner.is_leaf() {
-                let (before, _) = table.change(Part::Own, key, weight.cast_signed());
-                unposted.extend((before.own == 0).then(|| (side, key.share())));
+            if router.is_indexed(key) && !is_counted && !owner.is_leaf() {
+                table.change(Part::Own, key, weight.cast_signed());
             }
         }
         // What the other shards have posted for the routes is not in the router.
         for (key, sum) in tables.local.iter().filter(|(key, _)| router.is_indexed(*key)) {
             tables.total.change(Part::Own, key, sum.others.cast_signed());
         }
-        for (side, key) in unposted {
-            self.post_interest(side, &key, 1);
+        // `update_followers` does the same for the clients' interest.
+        let routed = tables.routed.own_keys(0..tables.routed.slots());
+        for (_, key) in routed.filter(|(_, key)| router.is_indexed(key.key())) {
+            let message = || ShardMessage::Interest(Side::Routes, key.share(), 1);
+            self.cx.mail.post_all(self.cx.mail.others(), message);
         }
         // Leaf nodes are also told of subjects without subscribers, such as imported services and
         // the sources of mappings.

@@ -13,6 +13,7 @@
 pub(super) mod cluster_barrier;
 mod departures;
 pub(super) mod fences;
+pub(super) mod followers;
 pub(super) mod indexing;
 pub(super) mod interest;
 pub(super) mod local;

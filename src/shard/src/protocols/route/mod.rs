@@ -7,6 +7,7 @@
 mod auth;
 mod close;
 mod command;
+mod following;
 mod handshake;
 mod interest;
 mod ping;

@@ -3,7 +3,8 @@
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{RouteReport, SubscriptionReport, WireCounts};
 use ringmesh_base::subject::Name;
-use ringmesh_conn::route::{Route, RouteLane};
+use ringmesh_conn::route::Route;
+use ringmesh_proto::route::RouteLane;
 use ringmesh_routing::sublist::{Owner, Subscription};
 use ringmesh_transport::{Level, Mode};
 

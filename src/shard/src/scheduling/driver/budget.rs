@@ -8,8 +8,8 @@
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::work;
-use ringmesh_conn::route::RouteLane;
 use ringmesh_conn::{PauseReason, Publisher, ReadState, Timer};
+use ringmesh_proto::route::RouteLane;
 use ringmesh_ring::Token;
 
 use crate::drivers::{FlowControl, Reader};
