@@ -217,8 +217,10 @@ fn a_ping_finds_the_stopped_subscriber_of_a_light_feed() {
         publisher.flush();
         Some(first()).filter(|first| first["lag_us"].as_u64() >= Some(1_000_000))
     });
-    let found = found.expect("a lag is reported");
-    assert_eq!((&found["name"], &found["backlog_bytes"]), (&"frozen".into(), &0.into()));
+    assert_eq!(found.expect("a lag is reported")["name"], "frozen");
+    // The subscriber's kernel may delay its ACK of the last message.
+    let drained = poll(|| Some(first()).filter(|first| first["backlog_bytes"] == 0));
+    assert!(drained.expect("no backlog")["lag_us"].as_u64() >= Some(1_000_000));
     frozen.flush();
     poll(|| (first()["lag_us"] == 0).then_some(())).expect("the lag ends");
 }
