@@ -310,13 +310,13 @@ fn an_mqtt_will_precedes_the_messages_of_the_next_connection() {
     }
 }
 
-/// Every shard knows all subscriptions, but only one of them stores their subjects.
+/// Several shards know a subscription, but only one of them stores its subject.
 #[test]
 #[ignore = "slow"]
 fn a_subscription_costs_little_on_the_other_shards() {
     const COUNT: u64 = 100_000;
     let config = |routes: &str| format!("cluster {{ name: C, listen: {{route}}, {routes} }}");
-    // A shard also counts the clients of the others, for its routes. Resident memory includes
+    // The shard of a route also counts the clients of the others. Resident memory includes
     // what the allocator keeps of the queues in between, which varies from run to run. The bounds
     // leave room for that, and are far below the cost of a copy on every shard.
     for (is_routed, bytes_max) in [(true, 1040), (false, 1500)] {

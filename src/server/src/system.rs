@@ -334,7 +334,7 @@ impl Control {
     }
 
     /// Waits until the shards have executed all earlier commands, and have handled the messages
-    /// that those commands sent to other shards.
+    /// that those commands sent to other shards. The registration of a route can take longer.
     ///
     /// A shard's response to a later command would not show that. A shard runs its commands before
     /// it reads its mailboxes, and a busy shard needs many turns to empty a mailbox.

@@ -276,7 +276,10 @@ impl Engine {
         let mut batches = 0;
         // Whoever sends a command also rings the doorbell, so an own turn follows.
         if self.cx.turn == Turn::Own {
-            self.run_route_commands();
+            while let Some(command) = self.peers.routes.following.next_released() {
+                self.run_route_command(command);
+                self.reader().resume_woken();
+            }
             while let Some(command) = self.cx.mail.next_command() {
                 self.on_command(command, sample);
                 self.reader().resume_woken();
@@ -330,7 +333,7 @@ impl Engine {
                 self.subscriptions().on_shard_interest(from, side, &key, weight);
             }
             ShardMessage::FollowLane(lane) => self.subscriptions().on_follow(from, lane),
-            ShardMessage::LanePage { is_last } => self.route().on_lane_page(from, is_last),
+            ShardMessage::LanePage(page) => self.route().on_lane_page(from, *page),
             ShardMessage::NewInterest(key) => self.routing.router.note_new_interest(key),
             ShardMessage::IndexChange(deferred) => {
                 self.flow.budget.spend_change();

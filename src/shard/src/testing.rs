@@ -31,7 +31,12 @@ pub(crate) struct Rig {
 
 impl Rig {
     pub(crate) fn new(options: EngineOptions) -> Self {
-        let (mut mailboxes, _) = mailbox::connect(1);
+        Self::first_of(1, options)
+    }
+
+    /// The first of several shards. The others read nothing.
+    pub(crate) fn first_of(shards: u16, options: EngineOptions) -> Self {
+        let (mut mailboxes, _) = mailbox::connect(shards);
         let clocks = Clocks { now: Time::ZERO, wall: WallTime::default() };
         let secrets = Secrets::simulated(1);
         let mut cx =

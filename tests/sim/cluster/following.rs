@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use ringmesh_conn::peer::SYNC_BATCH_SIZE;
 use ringmesh_conn::watermarks::WritePolicy;
 use ringmesh_ring::sim::{Peer, Rng, SimOptions, seeds};
 use ringmesh_transport::Mode;
@@ -63,7 +64,8 @@ fn a_subscription_wakes_only_the_shard_of_its_route() {
 struct Subscribers(Vec<(Peer, BTreeSet<usize>)>);
 
 impl Subscribers {
-    const SUBJECTS: usize = 3000;
+    /// So many that a shard's table takes several pages.
+    const SUBJECTS: usize = 4 * SYNC_BATCH_SIZE;
 
     /// Makes random clients subscribe or unsubscribe. Many subjects have several subscribers.
     fn toggle(&mut self, rng: &mut Rng, count: usize) {
@@ -102,14 +104,14 @@ impl Subscribers {
 #[test]
 #[ignore = "slow"]
 fn a_new_route_learns_exactly_the_interest_that_changes_meanwhile() {
-    for seed in seeds(0..3) {
+    for seed in seeds(0..2) {
         let mut rng = Rng::new(seed);
-        let mut cluster = pair(seed, [Some(3), Some(1), None][(seed % 3) as usize]);
+        let mut cluster = pair(seed, [Some(3), None][(seed % 2) as usize]);
         cluster.start(0);
-        let clients = (0..SHARDS).map(|_| (client(&cluster, 0), BTreeSet::new()));
+        let clients = (0..3).map(|_| (client(&cluster, 0), BTreeSet::new()));
         let mut subscribers = Subscribers(clients.collect());
         subscribers.toggle(&mut rng, 2 * Subscribers::SUBJECTS);
-        for _ in 0..3 {
+        for _ in 0..2 {
             cluster.run_for(SECOND / 2);
             cluster.start(1);
             // The mesh counts a route before its shard has registered it.

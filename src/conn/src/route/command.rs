@@ -97,3 +97,23 @@ pub enum RouteCommand {
         error: Option<String>,
     },
 }
+
+impl RouteCommand {
+    /// The connection that the command is for, if it exists already.
+    #[must_use]
+    pub const fn token(&self) -> Option<Token> {
+        match self {
+            Self::Dial { .. } => None,
+            Self::Send { token, .. }
+            | Self::Compress { token, .. }
+            | Self::Register { token, .. }
+            | Self::Continue { token }
+            | Self::Ping { token }
+            | Self::RemoveAccount { token, .. }
+            | Self::Announce { token }
+            | Self::SetPinnedAccounts { token, .. }
+            | Self::SetSolicited { token, .. }
+            | Self::Close { token, .. } => Some(*token),
+        }
+    }
+}

@@ -44,7 +44,7 @@ use crate::peer::{SyncCursor, weight_of};
 
 /// The interest that this server advertises over routes.
 pub struct InterestView<'a> {
-    /// The interest of the clients of all shards.
+    /// The interest of the clients of all shards, in the accounts of this shard's routes.
     pub clients: &'a LocalInterest,
     /// The interest of leaf nodes, by origin cluster.
     pub origins: &'a OriginClusters,

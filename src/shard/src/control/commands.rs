@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicUsize;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::system::ClientCommand;
+use ringmesh_conn::route::RouteCommand;
 use ringmesh_conn::{EngineOptions, HandshakeProgress, Publisher, Session};
 use ringmesh_routing::mailbox::ShardMessage;
 
@@ -19,13 +20,9 @@ use crate::handshake::dial::Target;
 use crate::resume::Destination;
 
 impl Engine {
-    /// Carries out the route commands that do not have to wait.
-    pub(crate) fn run_route_commands(&mut self) {
-        while let Some(command) = self.route().next_command() {
-            if let Err((slot, end)) = self.route().on_command(command) {
-                self.closer().close(slot, end);
-            }
-            self.reader().resume_woken();
+    pub(crate) fn run_route_command(&mut self, command: RouteCommand) {
+        if let Err((slot, end)) = self.route().on_command(command) {
+            self.closer().close(slot, end);
         }
     }
 
@@ -101,8 +98,9 @@ impl Engine {
                 self.dialer().dial(dial, Destination { address, tls_name: None, target }, resumes);
             }
             ShardCommand::Route(command) => {
-                self.peers.routes.commands.push(command);
-                self.run_route_commands();
+                if let Some(command) = self.route().admit(command) {
+                    self.run_route_command(command);
+                }
             }
             ShardCommand::Internal(command) => self.pipeline().on_internal_command(command),
             ShardCommand::RequestPack { link, reply, digest } => {

@@ -14,13 +14,13 @@
 //!
 //! Each protocol filters and encodes what it sends; the tables are in [`ringmesh_conn::peer`].
 //!
-//! The plain interest of clients and routes goes into the index that all routers read. It is posted to
-//! all shards only on a server with leaf nodes or gateways. For routes, it is posted to the shards
-//! that [follow](super::followers) the account.
+//! The plain interest of clients and routes goes into the index that all routers read. A server
+//! with leaf nodes or gateways also posts it to all shards. Otherwise only that of clients is
+//! posted, to the shards that [follow](super::followers) its account for their routes.
 //!
 //! A shard applies each posted change to its own tables, and notifies its own connections. A change
-//! that several tables may store is first turned into a [`SharedKey`], so that its subject is copied
-//! once per server.
+//! that several tables may store is first turned into a [`SharedKey`], so that its subject is
+//! copied once per server.
 //!
 //! The tables count interest per subject and queue group. Each entry has two *parts*, `Own` and
 //! `Others`. The table `local` decides what routes are told. There, `Own` counts this shard's
@@ -305,7 +305,7 @@ impl Subscriptions<'_> {
                 _ => (Part::Own, &mut tables.local, self.cx.options.routes.enabled),
             };
             tables.total.change(part, key, weight.cast_signed());
-            // The other shards have had no reason to hear of this interest so far.
+            // Interest that was only in the index is now posted, and so needs a count.
             if router.is_indexed(key) && !is_counted && !owner.is_leaf() {
                 table.change(Part::Own, key, weight.cast_signed());
             }

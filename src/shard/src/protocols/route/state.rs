@@ -8,15 +8,15 @@ use std::collections::VecDeque;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_ring::Token;
 
-use super::following::Commands;
+use super::following::Following;
 
 /// The route state of a shard.
 #[derive(Default)]
 pub(crate) struct Routes {
     /// Routes that have completed the handshake.
     pub(super) registered: Vec<ConnSlot>,
-    /// What the control plane has ordered.
-    pub(crate) commands: Commands,
+    /// The lanes whose interest the other shards post to this one.
+    pub(crate) following: Following,
     /// Routes with more input than one turn may decode.
     pub(crate) undecoded: VecDeque<Token>,
     /// Routes with an interest sync in progress, in the order in which they are served.
@@ -31,7 +31,7 @@ impl Routes {
 
     /// Whether no work is left for the next turn.
     pub(crate) fn is_idle(&self) -> bool {
-        self.undecoded.is_empty() && self.syncing.is_empty() && self.commands.is_idle()
+        self.undecoded.is_empty() && self.syncing.is_empty() && self.following.is_idle()
     }
 
     /// Defers decoding a route's remaining input to the next turn.

@@ -1,35 +1,51 @@
 use std::sync::Arc;
 
 use ringmesh_base::close::CloseReason;
-use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_conn::EngineOptions;
 use ringmesh_conn::peer::SYNC_BATCH_SIZE;
 use ringmesh_conn::route::{Registration, RouteCommand, RouteEvent};
 use ringmesh_proto::route::RouteLane;
 use ringmesh_ring::Token;
+use ringmesh_routing::mailbox::LanePage;
 use ringmesh_routing::router::Addition;
+use ringmesh_routing::router::{AsKey, InterestKey};
 use ringmesh_transport::Mode;
 
 use crate::ShardEvent;
 use crate::testing::Rig;
 
-/// A shard of a cluster member, with a route that it has just accepted.
-fn accepted() -> (Rig, Token) {
+fn member() -> EngineOptions {
     let mut options = EngineOptions::default();
     options.routes.enabled = true;
-    let mut rig = Rig::new(options);
+    options
+}
+
+/// A shard of a cluster member, with a route that it has just accepted.
+fn accepted() -> (Rig, Token) {
+    let mut rig = Rig::new(member());
+    let token = accept(&mut rig);
+    (rig, token)
+}
+
+fn accept(rig: &mut Rig) -> Token {
     let (socket, peer) = rig.socket();
     rig.route().on_connected(socket, peer, None);
     let Ok(ShardEvent::Route(RouteEvent::Accepted { conn, .. })) = rig.events.try_recv() else {
         panic!("the control plane was not told");
     };
-    (rig, conn.token)
+    conn.token
 }
 
 /// Completes the handshake, as the control plane would.
 fn register(rig: &mut Rig, token: Token) -> ConnSlot {
-    let slot = ConnSlot::of(token);
-    rig.route_sends(slot, "CONNECT {}\r\nINFO {}\r\n").unwrap();
+    let command = registration(rig, token);
+    rig.route().on_command(command).unwrap();
+    ConnSlot::of(token)
+}
+
+fn registration(rig: &mut Rig, token: Token) -> RouteCommand {
+    rig.route_sends(ConnSlot::of(token), "CONNECT {}\r\nINFO {}\r\n").unwrap();
     let registration = Box::new(Registration {
         redial: None,
         remote_id: "B".into(),
@@ -45,8 +61,7 @@ fn register(rig: &mut Rig, token: Token) -> ConnSlot {
         configured: false,
         compression: Mode::Off,
     });
-    rig.route().on_command(RouteCommand::Register { token, registration }).unwrap();
-    slot
+    RouteCommand::Register { token, registration }
 }
 
 fn quiet_client(rig: &mut Rig, input: &str) -> ConnSlot {
@@ -100,6 +115,29 @@ fn a_pong_follows_all_existing_interest() {
     (0..2).for_each(|_| rig.route().continue_sync());
     let output = rig.output(route);
     assert_eq!(output.lines().position(|line| line == "PONG"), Some(count));
+}
+
+#[test]
+fn only_a_new_route_waits_for_the_interest_of_other_shards() {
+    let mut rig = Rig::first_of(3, member());
+    let [token, other] = [accept(&mut rig), accept(&mut rig)];
+    for command in [registration(&mut rig, token), RouteCommand::Ping { token }] {
+        assert!(rig.route().admit(command).is_none());
+    }
+    assert!(rig.route().admit(RouteCommand::Continue { token: other }).is_some());
+    for (shard, subject, is_last) in [(1, "a", false), (2, "b", true), (1, "c", true)] {
+        assert!(rig.peers.routes.is_idle() && rig.peers.routes.following.next_released().is_none());
+        let key = InterestKey::plain(AccountId::GLOBAL, subject.as_bytes()).unwrap();
+        let page = LanePage { lane: RouteLane::Unpooled, keys: vec![key.share()], is_last };
+        rig.route().on_lane_page(ShardId(shard), page);
+    }
+    assert!(!rig.peers.routes.is_idle());
+    while let Some(command) = rig.peers.routes.following.next_released() {
+        rig.route().on_command(command).unwrap();
+    }
+    assert_eq!(rig.output(ConnSlot::of(token)), "RS+ $G a\r\nRS+ $G b\r\nRS+ $G c\r\nPING\r\n");
+    let command = registration(&mut rig, other);
+    assert!(rig.route().admit(command).is_some(), "the lane is known by now");
 }
 
 #[test]
