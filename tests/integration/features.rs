@@ -20,7 +20,8 @@ fn assert_names(feature: &str, text: &str) {
 
 #[track_caller]
 fn assert_command_is_refused(feature: &str, args: &[&str]) {
-    let (code, text) = run(args, "");
+    // `-t` refuses an empty file before it looks at the flags.
+    let (code, text) = run(args, "debug: false");
     assert_eq!(code, Some(1), "{text}");
     assert_names(feature, &text);
 }
