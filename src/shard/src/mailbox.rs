@@ -214,15 +214,14 @@ impl MailboxDriver<'_> {
                 redirected = true;
                 continue;
             }
-            let here = self.cx.mail.shard;
-            let target = self.routing.router.redirect(&mut self.conns.links, &message, group, here);
+            let target = self.routing.router.redirect(&mut self.conns.links, &message, group);
             redirected |= target.is_some();
-            if let Some((shard, groups)) =
-                target.and_then(|target| GroupLists::remote(target, group))
+            if let Some((target, tried)) = target
+                && let Some((shard, groups)) = GroupLists::remote(target, group)
             {
                 // The publisher's PONG must not overtake the message. So note in `relays` that the
                 // next barrier from `from` must also be passed on to `shard`.
-                self.cx.mail.redirect(shard, batched, groups);
+                self.cx.mail.redirect(shard, batched, groups, tried);
                 self.routing
                     .relays
                     .note(Upstream { shard: from, hops: batched.source.hops }, shard);

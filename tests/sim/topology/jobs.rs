@@ -23,11 +23,11 @@ const CURRENT: &str = r#""ringmesh":true,"ringmesh_trails":true"#;
 
 /// Servers are numbered through all sites.
 #[derive(Debug)]
-struct Layout {
+struct Layout<'a> {
     /// The number of servers and the [hub](Site::hub) of each site.
-    sites: &'static [(usize, Option<usize>)],
+    sites: &'a [(usize, Option<usize>)],
     publisher: usize,
-    victims: &'static [usize],
+    victims: &'a [usize],
     survivor: usize,
 }
 
@@ -35,15 +35,15 @@ const TOP: (usize, Option<usize>) = (1, None);
 const fn below(hub: usize) -> (usize, Option<usize>) {
     (1, Some(hub))
 }
-const fn layout(
-    sites: &'static [(usize, Option<usize>)],
+const fn layout<'a>(
+    sites: &'a [(usize, Option<usize>)],
     publisher: usize,
-    victims: &'static [usize],
+    victims: &'a [usize],
     survivor: usize,
-) -> Layout {
+) -> Layout<'a> {
     Layout { sites, publisher, victims, survivor }
 }
-const LAYOUTS: &[Layout] = &[
+const LAYOUTS: &[Layout<'_>] = &[
     // The victim is behind a gateway, a regional leaf node, two of those, or both kinds.
     layout(&[TOP, TOP, TOP, below(1), below(2)], 0, &[3], 4),
     layout(&[TOP, below(0), below(0), below(1), below(2)], 0, &[3], 4),
@@ -62,7 +62,7 @@ const LAYOUTS: &[Layout] = &[
     layout(&[(3, None), below(0), below(0), below(1)], 3, &[4], 5),
 ];
 /// The sites of several regions die, which are leaf nodes of one hub, or are joined by gateways.
-const REGIONS: &[Layout] = &[
+const REGIONS: &[Layout<'_>] = &[
     layout(&[TOP, below(0), below(0), below(0), below(1), below(2)], 0, &[4, 5], 3),
     layout(&[TOP, TOP, TOP, TOP, below(1), below(2)], 0, &[4, 5], 3),
     layout(
@@ -86,11 +86,11 @@ struct World {
 }
 
 impl World {
-    fn start(seed: u64, layout: &Layout, has_survivor: bool) -> Self {
+    fn start(seed: u64, layout: &Layout<'_>, has_survivor: bool) -> Self {
         Self::start_with(seed, layout, has_survivor, "")
     }
 
-    fn start_with(seed: u64, layout: &Layout, has_survivor: bool, settings: &str) -> Self {
+    fn start_with(seed: u64, layout: &Layout<'_>, has_survivor: bool, settings: &str) -> Self {
         let mut rng = Rng::new(seed).fork("jobs");
         let site = |&(servers, hub): &(usize, _)| Site {
             shards: (0..servers).map(|_| [1, 1, 2, 4][rng.below(4)]).collect(),
@@ -119,10 +119,15 @@ impl World {
         SocketAddr::new(self.addresses[server], port)
     }
 
+    fn connect(&self, server: usize, user: &str) -> Connection {
+        let client = Connection::dial(self.network.sim.world(), self.address(server, CLIENT_PORT));
+        client.connect(&format!(r#""user":"{user}","pass":"{user}""#));
+        client
+    }
+
     /// Adds a member that attracts jobs, but may have none.
     fn join_denied(&mut self, server: usize) {
-        let member = Connection::dial(self.network.sim.world(), self.address(server, CLIENT_PORT));
-        member.connect(r#""user":"denied","pass":"denied""#);
+        let member = self.connect(server, "denied");
         member.subscribe("* q", 1);
         self.members.push(member);
         self.network.run_for(PROPAGATION);
@@ -160,6 +165,25 @@ impl World {
             self.published += 1;
             self.network.run_for(INTERVAL);
         }
+    }
+
+    /// Has each of the `publishers` send a few jobs during an outage.
+    fn publish_from(&mut self, publishers: &[Connection]) {
+        for _ in 0..10 {
+            for publisher in publishers {
+                publisher.publish(self.subject, None, None, self.published.to_string().as_bytes());
+                self.published += 1;
+            }
+            self.network.run_for(4 * INTERVAL);
+        }
+    }
+
+    /// Kills the `servers` of the first members.
+    fn kill(&mut self, servers: &[usize]) {
+        servers.iter().rev().for_each(|server| self.network.kill(*server, false));
+        self.members.drain(..servers.len());
+        // A job that is under way may be lost, as on nats-server.
+        self.network.run_for(INTERVAL);
     }
 
     /// Resets the links of the members at `servers`, and slows their resumption to half a second.
@@ -207,17 +231,14 @@ fn received(client: &mut Connection) -> Vec<usize> {
     input.ops().filter_map(number).collect()
 }
 
-fn kill(mut world: World, layout: &Layout) {
-    layout.victims.iter().rev().for_each(|victim| world.network.kill(*victim, false));
-    world.members.drain(..layout.victims.len());
-    // A job that is under way may be lost, as on nats-server.
-    world.network.run_for(INTERVAL);
+fn kill(mut world: World, layout: &Layout<'_>) {
+    world.kill(layout.victims);
     world.publish(OUTAGE);
     assert_eq!(world.lost(), [0; 0], "after a kill");
 }
 
 /// Resets the links of the victims, and of the survivor too if `is_total`.
-fn reset(mut world: World, layout: &Layout, is_total: bool) {
+fn reset(mut world: World, layout: &Layout<'_>, is_total: bool) {
     world.publish(5);
     let mut servers = layout.victims.to_vec();
     servers.extend(is_total.then_some(layout.survivor));
@@ -226,16 +247,25 @@ fn reset(mut world: World, layout: &Layout, is_total: bool) {
     assert_eq!(world.lost(), [0; 0], "after a reset of {servers:?}");
 }
 
-fn for_each_seed(usual: Range<u64>, layouts: &[Layout], check: impl Fn(u64, &Layout)) {
+/// The seeds of a test, after those that cover a `known` case.
+fn seeds_after(known: &[u64], usual: Range<u64>) -> impl Iterator<Item = u64> {
+    known.iter().copied().filter(|_| !is_replay()).chain(seeds(usual))
+}
+
+fn for_each_seed(
+    seeds: impl IntoIterator<Item = u64>,
+    layouts: &[Layout<'_>],
+    check: impl Fn(u64, &Layout<'_>),
+) {
     let _log = is_replay().then(log::print);
-    for seed in seeds(usual) {
+    for seed in seeds {
         let layout = &layouts[usize::try_from(seed).unwrap() % layouts.len()];
         let _hint = OnPanic(|| format!("SEEDS={seed} replays {layout:?}"));
         check(seed, layout);
     }
 }
 
-fn kill_and_reset(seed: u64, layout: &Layout) {
+fn kill_and_reset(seed: u64, layout: &Layout<'_>) {
     kill(World::start(seed, layout, true), layout);
     for (has_survivor, is_total) in [(false, false), (true, false), (true, true)] {
         let mut world = World::start(seed, layout, has_survivor);
@@ -248,19 +278,99 @@ fn kill_and_reset(seed: u64, layout: &Layout) {
 }
 
 fn run_seeds(usual: Range<u64>) {
-    for_each_seed(usual, LAYOUTS, kill_and_reset);
+    for_each_seed(seeds(usual), LAYOUTS, kill_and_reset);
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_job_passes_the_killed_sites_of_several_regions() {
-    for_each_seed(0..REGIONS.len() as u64, REGIONS, kill_and_reset);
+    // Here, one shard of the hub has both a tried region and the route to the survivor's region.
+    for_each_seed(seeds_after(&[148_028], 0..REGIONS.len() as u64), REGIONS, kill_and_reset);
+}
+
+/// Every living server of a random tree publishes, while several sites at its ends are killed, or
+/// are cut off and have the only members.
+fn run_trees(seeds: impl IntoIterator<Item = u64>) {
+    let _log = is_replay().then(log::print);
+    for seed in seeds {
+        let mut rng = Rng::new(seed).fork("tree");
+        let top = 1 + rng.below(3);
+        let site = |index| (1 + rng.below(3), (index >= top).then(|| rng.below(index)));
+        let mut sites: Vec<_> = (0..top + 3).map(site).collect();
+        let servers = |sites: &[(usize, _)]| sites.iter().map(|site| site.0).sum();
+        let living = servers(&sites);
+        sites.extend((0..2 + rng.below(3)).map(|_| (1 + rng.below(2), Some(rng.below(top + 3)))));
+        let victims: Vec<_> = (living..servers(&sites)).collect();
+        let layout = layout(&sites, 0, &victims, rng.below(living));
+        let _hint = OnPanic(|| format!("SEEDS={seed} replays {layout:?}"));
+        for has_survivor in [true, false] {
+            let mut world = World::start(seed, &layout, has_survivor);
+            let publishers: Vec<_> = (0..living).map(|server| world.connect(server, "E")).collect();
+            world.network.run_for(PROPAGATION);
+            if has_survivor {
+                world.kill(&victims);
+            } else {
+                world.cut_off(&victims);
+            }
+            // Jobs from different servers may overtake each other.
+            world.observers.clear();
+            world.publish_from(&publishers);
+            assert_eq!(world.lost(), [0; 0], "has_survivor: {has_survivor}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_job_finds_the_last_member_in_any_tree() {
+    // A hub's job crosses a route of the leaf node cluster, and must return to the hub.
+    let routed = [23, 339, 371];
+    // The hub returns a job to another server of the leaf node cluster than has sent it.
+    let returned = [353];
+    // The only way on is a link of a shard that the job has passed.
+    let passed = [119, 213, 225];
+    // The job comes back to a failed link while a server still has an untried way.
+    let circled = [130, 136];
+    run_trees(seeds_after(&[&routed[..], &returned, &passed, &circled].concat(), 0..3));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_job_passes_twenty_regions() {
+    let regions = (0..21).map(|_| below(0));
+    let sites: Vec<_> = [TOP].into_iter().chain(regions).chain((1..21).map(below)).collect();
+    let victims: Vec<_> = (22..42).collect();
+    let layout = layout(&sites, 0, &victims, 21);
+    kill(World::start(0, &layout, true), &layout);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_routed_job_of_a_hub_passes_isolated_leaf_nodes_and_gateways() {
+    const ROUTED: &[Layout<'_>] = &[layout(&[(2, None), TOP, below(0)], 0, &[3], 2)];
+    for_each_seed(seeds(0..2), ROUTED, |seed, layout| {
+        // One of the two servers has the link that fails.
+        for server in 0..2 {
+            let mut world = World::start(seed, layout, true);
+            let fields = |name, kind| {
+                format!(r#""user":"E","pass":"E","name":"{name}",{kind}:true,{CURRENT}"#)
+            };
+            let hub = world.mock(server, &fields("hub", r#""is_hub""#), "");
+            let _leaf = world.mock(1 - server, &fields("leaf", r#""isolate""#), "LS+ jobs q 1\r\n");
+            world.observers.clear();
+            world.cut_off(layout.victims);
+            let mut remote = world.members.pop().unwrap();
+            world.publish_over(&hub, &["LMSG jobs || q _ringmesh_trail_SAAAAAAAA"]);
+            assert_eq!(world.lost(), [0; 0]);
+            assert_eq!(received(&mut remote), [0; 0], "the member behind the gateway");
+        }
+    });
 }
 
 #[test]
 #[ignore = "slow"]
 fn a_member_without_echo_never_gets_its_own_job() {
-    for_each_seed(0..LAYOUTS.len() as u64, LAYOUTS, |seed, layout| {
+    for_each_seed(seeds(0..LAYOUTS.len() as u64), LAYOUTS, |seed, layout| {
         let start = |has_survivor| {
             let mut world = World::start(seed, layout, has_survivor);
             world.join_publisher();
@@ -275,8 +385,8 @@ fn a_member_without_echo_never_gets_its_own_job() {
 #[test]
 #[ignore = "slow"]
 fn a_job_passes_the_isolated_leaf_nodes_when_it_returns_over_a_gateway() {
-    const RETURNS: &[Layout] = &[layout(&[TOP, TOP, below(1), below(0)], 3, &[2], 0)];
-    for_each_seed(0..2, RETURNS, |seed, layout| {
+    const RETURNS: &[Layout<'_>] = &[layout(&[TOP, TOP, below(1), below(0)], 3, &[2], 0)];
+    for_each_seed(seeds(0..2), RETURNS, |seed, layout| {
         let mut world = World::start(seed, layout, false);
         let fields = format!(r#""user":"E","pass":"E","name":"mock","isolate":true,{CURRENT}"#);
         let _leaf = world.mock(0, &fields, "LS+ jobs q 1\r\n");
@@ -306,7 +416,7 @@ fn with_mappings(mappings: &str) -> String {
 #[test]
 #[ignore = "slow"]
 fn a_mapping_loses_no_job() {
-    for_each_seed(0..1, &LAYOUTS[1..2], |seed, layout| {
+    for_each_seed(seeds(0..1), &LAYOUTS[1..2], |seed, layout| {
         let start = |mappings| World {
             subject: "in",
             ..World::start_with(seed, layout, true, &with_mappings(mappings))
@@ -325,9 +435,9 @@ fn a_mapping_loses_no_job() {
 #[ignore = "slow"]
 fn a_routed_job_does_not_circle_between_two_mappings() {
     const SITES: &[(usize, Option<usize>)] = &[TOP, (2, Some(0)), below(1)];
-    const ROUTED: &[Layout] = &[layout(SITES, 1, &[3], 0), layout(SITES, 2, &[3], 0)];
+    const ROUTED: &[Layout<'_>] = &[layout(SITES, 1, &[3], 0), layout(SITES, 2, &[3], 0)];
     let settings = with_mappings("jobs: [{ destination: x, weight: 100, cluster: other }]");
-    for_each_seed(0..4, ROUTED, |seed, layout| {
+    for_each_seed(seeds(0..4), ROUTED, |seed, layout| {
         reset(World::start_with(seed, layout, true, &settings), layout, false);
     });
 }
@@ -346,9 +456,9 @@ fn a_job_waits_rather_than_return_to_a_hub_without_trails() {
 #[test]
 #[ignore = "slow"]
 fn a_returned_job_does_not_pass_between_hubs() {
-    const CHAIN: &[Layout] = &[layout(&[TOP, below(0), below(1)], 0, &[2], 0)];
+    const CHAIN: &[Layout<'_>] = &[layout(&[TOP, below(0), below(1)], 0, &[2], 0)];
     let stranded = ["LMSG jobs", "LMSG jobs || q _ringmesh_trail_SAAAAAAAA"];
-    for_each_seed(0..3, CHAIN, |seed, layout| {
+    for_each_seed(seeds(0..3), CHAIN, |seed, layout| {
         for lines in [&["LMSG jobs | q"][..], &["LMSG in"], &stranded] {
             let mut world = World::start_with(seed, layout, false, &with_mappings("in: jobs"));
             let hub =
@@ -442,13 +552,13 @@ fn one_seed() {
 #[test]
 #[ignore = "slow"]
 fn no_job_is_lost_while_a_member_lives() {
-    run_seeds(0..LAYOUTS.len() as u64);
     // In these, several links reset at once, and a job passes by a member that is denied it.
-    [14, 32, 36].into_iter().for_each(|seed| run_seeds(seed..seed + 1));
+    for_each_seed(seeds_after(&[14, 32, 36], 0..LAYOUTS.len() as u64), LAYOUTS, kill_and_reset);
 }
 
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
 fn nightly_more_jobs() {
     run_seeds(100..400);
+    run_trees(seeds(100..400));
 }

@@ -203,7 +203,7 @@ impl Router {
             && let Some(link) = links.at(slot).filter(|link| link.kind.is_ringmesh())
         {
             let mut word = std::mem::take(&mut self.detours.word);
-            if let Some(trail) = self.detours.trail(&message.origin, link, &mut word) {
+            if let Some(trail) = self.detours.trail(message, link, &mut word) {
                 let groups = audience.groups.map(Some).chain([None]);
                 let groups = groups.map(|name| name.unwrap_or(trail));
                 let audience = Audience { groups, plain: Plain::Served };

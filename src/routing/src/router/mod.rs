@@ -45,6 +45,7 @@ mod sublists;
 mod tests;
 mod traced;
 mod trail;
+mod tried;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ use hashbrown::HashMap;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::{Permissions, Principal};
 use ringmesh_base::api;
-use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use ringmesh_base::slot_index::SlotIndex;
 use ringmesh_base::subject::{self, Name, Subject};
 use ringmesh_proto::headers;
@@ -87,6 +88,7 @@ pub use replies::Replies;
 pub use shadows::ImportingStream;
 pub use traced::{Forwarded, Hop, Hops, Offer, Refusal, Traced};
 pub use trail::is_trail;
+pub use tried::Tried;
 
 /// A message that is being published.
 #[derive(Clone, Copy)]
@@ -207,7 +209,7 @@ pub enum Origin<'a> {
         /// Whether the message was redirected, in which case only the named groups receive it.
         redirect: Redirect,
         /// The shards that have redirected the message.
-        tried: ShardSet,
+        tried: Tried,
         /// How the message entered the server.
         provenance: Provenance<'a>,
         /// The publisher, if it is on this shard and has disabled echo.
@@ -306,8 +308,8 @@ impl<'a> Origin<'a> {
     }
 
     /// The shards of this server that have passed the message on.
-    pub(crate) const fn tried(&self) -> ShardSet {
-        if let Self::Shard { tried, .. } = self { *tried } else { ShardSet::NONE }
+    pub(crate) const fn tried(&self) -> Tried {
+        if let Self::Shard { tried, .. } = self { *tried } else { Tried::NONE }
     }
 
     /// The origin with which to redirect a [stranded](Redirect::Stranded) message.

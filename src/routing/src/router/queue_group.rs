@@ -303,7 +303,9 @@ impl Publication<'_> {
             let found = self.router.detours.assess(ways, owner, &detour, &queue.name);
             found.is_some_and(|(drawbacks, _)| self.router.detours.is_promising(drawbacks))
         };
-        if !may_detour || !groups.others(queue).filter_map(|it| self.owner(it)).any(is_elsewhere) {
+        let is_elsewhere = self.router.detours.has_passed_promising(&origin)
+            || groups.others(queue).filter_map(|it| self.owner(it)).any(is_elsewhere);
+        if !may_detour || !is_elsewhere {
             return self.draw(groups, queue, message, last, random);
         }
         if is_stranded {

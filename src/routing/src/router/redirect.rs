@@ -3,17 +3,18 @@
 //! Say server A picks server B for the group `workers`, and B's last worker unsubscribes before the
 //! message arrives. Instead of dropping the message, B *redirects* it to another shard or server
 //! that has a member. So does a server whose members are all denied the message. The message
-//! records the shards and the [servers](super::trail) that have passed it on, and tries the others
-//! first.
+//! records the [shards](super::tried) and the [servers](super::trail) that have passed it on, and
+//! tries the others first.
 //!
 //! A message is also redirected if it is *stranded*: its only members here are behind links whose
 //! connections have failed. Such a link keeps its interest for a second, in case it resumes, so
 //! other servers keep sending its share. Withdrawing the interest would stop them, but would lose
 //! the jobs of a group that has no other member, or whose links all fail at once.
 //!
-//! A stranded message takes the way that it has tried least recently. In a tree of leaf nodes, that
-//! is a depth-first search. A failed link counts as tried when its server first passes the message
-//! on, so the message ends up waiting for that link if no other way has led to a member.
+//! A stranded message takes the way that it has tried least recently. In a tree of single servers,
+//! that is a depth-first search. Clusters have cycles, so the message can come back to a failed
+//! link while a server that it has passed still has an untried way. It therefore waits for the link
+//! only after further [rounds](IDLE_ROUNDS_MAX) that have led to no new place.
 //!
 //! A message is not stranded if a mapping of this server matches its subject; see
 //! [`Router::must_send_back`]. Nor does a stranded message go to a leaf node or hub that does not
@@ -30,13 +31,16 @@ use ringmesh_auth::account::mapping;
 use ringmesh_base::ids::{ConnSlot, ShardId};
 use ringmesh_base::report::LinkHealth;
 use ringmesh_base::subject::{Name, SharedName};
+use ringmesh_proto::headers;
 use ringmesh_ring::Token;
 
 use super::forward::{Audience, Plain, Scope, may_go_to_leaf};
 use super::origin::{Excluded, HUBS};
 use super::queue_group::health;
 use super::trail::{TAGS_MAX, Tag, Trail};
-use super::{Delivery, Message, Origin, OriginClusters, Provenance, RemoteTarget, Router, names};
+use super::{
+    Delivery, Message, Origin, OriginClusters, Provenance, RemoteTarget, Router, Tried, names,
+};
 use crate::outbound::{LeafLink, Link, LinkTable};
 use crate::sublist::{Eligible, Importer, Matches, Member, Owner};
 
@@ -44,11 +48,11 @@ use crate::sublist::{Eligible, Importer, Matches, Member, Owner};
 /// yet have a member, such as one behind a silent link, so it gets the message again if nobody else
 /// takes it.
 const VISITS_MAX: usize = 2;
-/// How often a stranded message goes to one place after it has last reached a new one. A server
-/// with a failed link keeps the message after [`VISITS_MAX`] such visits, so this limit ends only a
-/// message that has nowhere to wait. A search may pass a hub once for each of its leaf nodes, so
-/// the earlier visits must not count.
-const IDLE_VISITS_MAX: usize = 2 * VISITS_MAX;
+/// How far a stranded message goes after it has last reached a new place, in multiples of the way
+/// that it had come until then. A server with a failed link keeps the message after half as many
+/// such *rounds*, so this limit ends only a message that has nowhere to wait. A limit on the visits
+/// to one place would not do, because a round passes a hub once for each of its leaf nodes.
+const IDLE_ROUNDS_MAX: usize = 4;
 
 /// Whether a queue message was redirected, and how far it may still go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,8 +92,8 @@ pub struct Detours {
     barred: Vec<ConnSlot>,
     /// Where the current message has been. A *time* is a position in this list, counted from 1.
     steps: Vec<Tag>,
-    /// The time from which the visits of the current message count against its limit.
-    counted_from: usize,
+    /// The current message is stranded, and has [gone round](IDLE_ROUNDS_MAX) often enough.
+    is_spent: bool,
     /// The leaf node connections that the current message may take.
     leafs: Leafs,
     /// The time at which this shard's suspected links count as tried.
@@ -118,9 +122,6 @@ pub(super) struct Drawbacks {
     is_tried: bool,
     /// The time at which the message last tried this way; 0 if it has not.
     tried_at: usize,
-    /// The message is stranded, and the target is not a sure way out of this shard. If this shard
-    /// passed over such a way, the next could give the message to a failed link without knowing.
-    is_uncertain: bool,
     distance: Distance,
     /// The message is from a leaf node, and the target stands for the leaf nodes of another server.
     /// If they are isolated, that server refuses the message.
@@ -146,7 +147,7 @@ impl Detours {
             peers: BTreeMap::new(),
             barred: Vec::new(),
             steps: Vec::new(),
-            counted_from: 0,
+            is_spent: false,
             leafs: Leafs::All,
             suspected_at: 0,
             first_trail: Name::from_static("_").into(),
@@ -182,56 +183,48 @@ impl Detours {
         self.barred.clear();
         self.barred.extend(plain.filter_map(link_to).filter(is_foreign));
         self.steps.clear();
-        self.steps.extend(steps(origin, self.own));
-        let first_visit = self.steps.iter().position(|tag| *tag == self.own);
-        let is_new = |at: &usize| !self.steps[..*at].contains(&self.steps[*at]);
-        let (counted_from, limit) = if origin.is_stranded() {
-            ((0..self.steps.len()).rfind(is_new).map_or(0, |at| at + 1), IDLE_VISITS_MAX)
+        self.steps.extend(steps(origin));
+        let steps = &self.steps;
+        let rounds = if origin.is_stranded() {
+            idle_rounds(steps)
         } else {
-            (0, VISITS_MAX)
-        };
-        self.counted_from = counted_from;
-        self.suspected_at = match (origin.is_stranded(), first_visit) {
-            // The message must be waiting somewhere before its trail is full.
-            _ if self.steps.len() > TAGS_MAX / 2 => 0,
-            // It must also be waiting before other servers refuse to send it here.
-            (true, _) if self.visits(self.own) >= VISITS_MAX => 0,
-            (true, None) => usize::MAX,
-            (true, Some(at)) => at + 1,
-            // The message has few visits, so it passes these links only once, for an untried way.
-            (false, None) => 1,
-            (false, Some(_)) => 0,
-        };
-        let counted = &self.steps[counted_from..];
-        if counted.len() >= limit {
-            let spent = self.peers.iter().filter(|(_, server)| count(counted, **server) >= limit);
+            let spent = self.peers.iter().filter(|(_, peer)| count(steps, **peer) >= VISITS_MAX);
             self.barred.extend(spent.map(|(slot, _)| *slot));
-        }
-    }
-
-    /// How many visits of the current message to a place count against its limit.
-    fn visits(&self, place: Tag) -> usize {
-        count(&self.steps[self.counted_from..], place)
-    }
-
-    fn own_shard(&self, shard: ShardId) -> Tag {
-        self.own.part(shard.0.into())
+            0
+        };
+        self.is_spent = rounds >= IDLE_ROUNDS_MAX;
+        self.suspected_at = if rounds >= IDLE_ROUNDS_MAX / 2 || steps.len() > TAGS_MAX / 2 {
+            // The message must be waiting somewhere well before either limit ends it.
+            0
+        } else if origin.is_stranded() {
+            steps.len() + 1
+        } else {
+            // The message has few visits, so it passes these links only once, for an untried way.
+            usize::from(!steps.contains(&self.own))
+        };
     }
 
     fn connection(&self, link: Token) -> Tag {
-        self.own_shard(self.shard).part(u64::from(link.index) << 32 | u64::from(link.generation))
+        let shard = self.own.part(self.shard.0.into());
+        shard.part(u64::from(link.index) << 32 | u64::from(link.generation))
     }
 
     /// The cluster at the other end of a leaf node connection.
     fn cluster(&self, leaf: &LeafLink) -> Tag {
-        leaf.cluster_name.as_ref().map_or_else(|| self.own.peers(), |name| Tag::of_name(name))
+        leaf.cluster_name.as_ref().map_or(self.own_hubs, |name| Tag::of_name(name))
+    }
+
+    /// The server or the leaf node cluster that a link leads to.
+    fn place_behind(&self, links: &LinkTable, slot: ConnSlot) -> Option<Tag> {
+        let leaf = links.at(slot).and_then(|link| link.kind.leaf());
+        leaf.map(|leaf| self.cluster(leaf)).or_else(|| self.peers.get(&slot).copied())
     }
 
     /// Whether a message is stranded, and has come from the cluster of `leaf`, by whatever way.
     pub(super) fn returns_to(&self, origin: &Origin<'_>, leaf: &LeafLink) -> bool {
         origin.is_stranded() && {
             let cluster = self.cluster(leaf);
-            let sender = sender(origin, self.own);
+            let sender = sender(origin);
             origin.trail().tags().chain(sender).any(|tag| tag == cluster)
         }
     }
@@ -269,23 +262,31 @@ impl Detours {
     }
 
     /// Whether the current message would reach subscribers a second time on its way to `owner`, has
-    /// been there too often, or must not take the leaf node connection that leads there.
+    /// been there too often, or must not take the link that leads there.
     pub(super) fn is_barred(&self, links: &LinkTable, owner: Owner) -> bool {
         let Some(slot) = link_to(owner) else { return false };
+        // After a route, only the trail says that the message is a hub's.
+        let is_from_hub = self.steps.contains(&self.own_hubs);
         let is_barred = |leaf: &LeafLink| {
             let is_usable = match self.leafs {
                 Leafs::All => true,
-                Leafs::TakingStranded => {
-                    leaf.takes_stranded && self.visits(self.cluster(leaf)) < IDLE_VISITS_MAX
-                }
+                Leafs::TakingStranded => leaf.takes_stranded,
                 Leafs::None => false,
             };
-            let is_other_hub = leaf.cluster == HUBS
-                && self.steps.contains(&self.own_hubs)
-                && !self.steps.contains(&self.connection(links.token(slot)));
-            !is_usable || is_other_hub || (leaf.is_isolated && self.steps.contains(&self.own_leafs))
+            let is_kept_from_hub = is_from_hub
+                && if leaf.cluster == HUBS {
+                    !self.steps.contains(&self.connection(links.token(slot)))
+                } else {
+                    leaf.is_isolated
+                };
+            !is_usable
+                || is_kept_from_hub
+                || (leaf.is_isolated && self.steps.contains(&self.own_leafs))
         };
         self.barred.contains(&slot)
+            || (self.is_spent
+                && self.place_behind(links, slot).is_some_and(|it| self.steps.contains(&it)))
+            || (is_from_hub && matches!(owner, Owner::Gateway(_)))
             || links.at(slot).and_then(|link| link.kind.leaf()).is_some_and(is_barred)
     }
 
@@ -299,32 +300,35 @@ impl Detours {
         if self.steps.is_empty() {
             return 0;
         }
-        let time = |tag| self.steps.iter().rposition(|step| *step == tag).map_or(0, |at| at + 1);
-        let own_leaf = || Some(links.at(owner.link()?)?.kind.leaf()?.cluster);
-        let cluster = owner.leaf_cluster().or_else(own_leaf).map_or(0, |id| {
-            let name = origins.interest_of(id).map(|(name, _)| Tag::of_name(name));
-            time(name.unwrap_or_else(|| self.own.peers()))
-        });
-        let server = match owner {
-            Owner::Route(slot) | Owner::RouteLeafs(slot, _) | Owner::Gateway(slot) => {
-                self.peers.get(&slot).copied()
-            }
-            Owner::ShardRoutes(shard)
-            | Owner::ShardRouteLeafs(shard, _)
-            | Owner::ShardGateway(shard, _) => Some(self.own_shard(shard)),
+        let cluster =
+            |id| origins.interest_of(id).map_or(self.own_hubs, |(it, _)| Tag::of_name(it));
+        let place = match owner {
+            // A route leads to all that its server has, whichever member has drawn the message.
+            Owner::Route(slot)
+            | Owner::RouteLeafs(slot, _)
+            | Owner::Gateway(slot)
+            | Owner::Leaf(slot) => self.place_behind(links, slot),
+            Owner::ShardLeafs(_, id) | Owner::Import(Importer::Leaf(_, id)) => Some(cluster(id)),
             Owner::Shard(_) => Some(self.own),
-            Owner::Leaf(_)
-            | Owner::ShardLeafs(..)
+            // Only the other shard knows the server behind such a link.
+            Owner::ShardRoutes(_)
+            | Owner::ShardRouteLeafs(..)
+            | Owner::ShardGateway(..)
             | Owner::Client(_)
             | Owner::Import(_)
             | Owner::Internal(_) => None,
         };
-        cluster.max(server.map_or(0, time))
+        self.steps.iter().rposition(|step| Some(*step) == place).map_or(0, |at| at + 1)
     }
 
     /// Whether a target is better than a member behind one of this shard's suspected links.
     pub(super) const fn is_promising(&self, target: Drawbacks) -> bool {
         !target.is_tried && target.tried_at < self.suspected_at
+    }
+
+    /// Whether a shard that has passed the message on has a link that is such a target.
+    pub(super) fn has_passed_promising(&self, origin: &Origin<'_>) -> bool {
+        origin.tried().exit_before(self.suspected_at, self.shard).is_some()
     }
 
     /// The target that leads the current message to a member; `None` if it must not go there.
@@ -348,8 +352,6 @@ impl Detours {
                 Some(LinkHealth::Suspected) => self.suspected_at,
                 Some(LinkHealth::Connected) | None => self.tried_at(links, origins, owner),
             },
-            is_uncertain: message.origin.is_stranded()
-                && (target.shard().is_some() || may_be_isolated),
             distance: if matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)) {
                 Distance::OtherCluster
             } else if !owner.is_routed() && matches!(provenance, Provenance::Route(_)) {
@@ -366,42 +368,55 @@ impl Detours {
     /// message has gone far enough.
     pub(super) fn trail<'w>(
         &self,
-        origin: &Origin<'_>,
+        message: &Message<'_>,
         link: &Link,
         word: &'w mut Vec<u8>,
     ) -> Option<&'w Name> {
+        let origin = &message.origin;
         let is_route = link.kind.leaf().is_none() && !link.kind.is_outbound_gateway();
+        // The hub would replace a description of the requester; see `may_go_to_leaf`.
+        let may_return_to_hub = || {
+            origin.trail().tags().any(|tag| tag == self.own_hubs)
+                && !headers::contains(message.headers(), headers::REQUEST_INFO)
+        };
         let redirect = match (origin.redirect(), origin.provenance()) {
+            (Redirect::Stranded, Provenance::Hub) if may_return_to_hub() => Redirect::Stranded,
             // The next server of this cluster cannot tell that the message is a hub's.
             (_, Provenance::Hub | Provenance::HubRequest(_)) if is_route => Redirect::Closed,
             (redirect, _) if is_route || redirect == Redirect::Stranded => redirect.next(),
             _ => Redirect::Closed,
         };
         let leafs = self.leafs_left_behind(origin, link);
-        let shard = (redirect == Redirect::Stranded).then(|| self.own_shard(self.shard));
-        let tags = steps(origin, self.own).chain(leafs).chain([self.own]).chain(shard);
+        let tags = steps(origin).chain(leafs).chain([self.own]);
         Trail::encode(word, redirect, tags.clone());
         Name::new(word).ok().filter(|_| tags.count() <= TAGS_MAX)
     }
 }
 
-/// Where a message has been before it reached the server `own`. A leaf node or hub that has sent a
-/// first copy has not looked for another member, and so does not count.
-fn steps<'a>(origin: &Origin<'a>, own: Tag) -> impl Iterator<Item = Tag> + Clone + use<'a> {
+/// Where a message has been before it reached this server. A leaf node that has sent a first copy
+/// has not looked for another member, and so does not count.
+fn steps<'a>(origin: &Origin<'a>) -> impl Iterator<Item = Tag> + Clone + use<'a> {
     let trail = origin.trail();
-    trail.tags().chain(sender(origin, own).filter(|_| trail.is_redirected()))
+    trail.tags().chain(sender(origin).filter(|_| trail.is_redirected()))
 }
 
-/// The cluster from which a leaf node connection has brought a message to the server `own`.
-fn sender(origin: &Origin<'_>, own: Tag) -> Option<Tag> {
+/// The cluster of the leaf node that has sent a message here. A hub is [in the
+/// trail](Router::name_hub) already.
+fn sender(origin: &Origin<'_>) -> Option<Tag> {
     match origin.provenance() {
         Provenance::Leaf(cluster) => Some(Tag::of_name(cluster)),
-        Provenance::Hub => Some(own.peers()),
         Provenance::Local
+        | Provenance::Hub
         | Provenance::Route(_)
         | Provenance::HubRequest(_)
         | Provenance::Gateway => None,
     }
+}
+
+/// How many [rounds](IDLE_ROUNDS_MAX) a message has gone since it last reached a new place.
+fn idle_rounds(steps: &[Tag]) -> usize {
+    let last_new = (0..steps.len()).rfind(|at| !steps[..*at].contains(&steps[*at]));
+    last_new.map_or(0, |at| steps.len() / (at + 1) - 1)
 }
 
 fn count(steps: &[Tag], place: Tag) -> usize {
@@ -409,18 +424,16 @@ fn count(steps: &[Tag], place: Tag) -> usize {
 }
 
 impl Router {
-    /// Picks a new target for a queue group without a member on this shard, which is `here`; `None`
-    /// if there is none.
+    /// Picks a new target for a queue group without a member on this shard, if there is any.
     ///
     /// If the target is a server, this queues the message for it. If it is a shard, the caller must
-    /// post the message.
+    /// post the message, with the shards that it has now tried.
     pub fn redirect(
         &mut self,
         links: &mut LinkTable,
         message: &Message<'_>,
         group: &Name,
-        here: ShardId,
-    ) -> Option<RemoteTarget> {
+    ) -> Option<(RemoteTarget, Tried)> {
         let random = self.random.u64(..);
         let (scope, leafs) = (self.redirect_scope(message), self.leafs_for(message));
         let (matches, groups) = self.sublists[message.account].search(message.subject);
@@ -430,11 +443,20 @@ impl Router {
         self.detours.leafs = leafs;
         let ways = (&*links, &self.origins, scope);
         let assess = |member| self.detours.assess(ways, owner(member)?, message, group);
-        let least = groups.others(queue).filter_map(assess).map(|(found, _)| found).min()?;
+        let here = self.detours.shard;
+        let targets = || groups.others(queue).filter_map(assess);
+        let own = targets().filter(|(_, target)| target.shard().is_none());
+        let tried = message.origin.tried().with(here, own.map(|(found, _)| found.tried_at).min());
+        let least = targets().map(|(found, _)| found).min();
+        let time = least.filter(|least| !least.is_tried).map_or(usize::MAX, |least| least.tried_at);
+        if let Some(shard) = tried.exit_before(time, here) {
+            return Some((RemoteTarget::Shard(shard), tried));
+        }
+        let least = least?;
         if least.is_tried {
-            // Random draws could keep missing the one shard that has a way out, or a new member.
-            let targets = groups.others(queue).filter_map(assess).map(|(_, target)| target);
-            return targets.min_by_key(|target| target.shard().map(|shard| (shard <= here, shard)));
+            // Random draws could keep missing the one shard that has a new member.
+            let next = |target: &RemoteTarget| target.shard().map(|shard| (shard <= here, shard));
+            return Some((targets().map(|(_, target)| target).min_by_key(next)?, tried));
         }
         // Choose at random among the members with the smallest drawbacks.
         let others = |member| assess(member).is_some_and(|(found, _)| found == least);
@@ -444,7 +466,7 @@ impl Router {
             let audience = Audience { groups: std::iter::once(group), plain: Plain::Served };
             self.send(links, slot, message, audience, &mut Delivery::default());
         }
-        Some(target)
+        Some((target, tried))
     }
 
     /// The `groups` of a message from the hub behind `link`, with a trail that names the hub;
@@ -453,7 +475,7 @@ impl Router {
     /// A leaf node may return the message, and nothing else would then keep it from another hub.
     #[must_use]
     pub fn name_hub(&self, link: Token, groups: &[u8], is_redirected: bool) -> Option<Vec<u8>> {
-        if groups.is_empty() || !self.origins.has_leafs() {
+        if groups.is_empty() || !(is_redirected || self.origins.has_leafs()) {
             return None;
         }
         let trail = Trail::among(groups).filter(|trail| trail.is_redirected() == is_redirected);
@@ -473,7 +495,8 @@ impl Router {
 
     fn leafs_for(&self, message: &Message<'_>) -> Leafs {
         // A message from a leaf node connection has passed the mappings, so its search is over.
-        let has_passed = sender(&message.origin, self.detours.own).is_some();
+        let has_passed =
+            matches!(message.origin.provenance(), Provenance::Leaf(_) | Provenance::Hub);
         if !message.origin.is_stranded() {
             Leafs::All
         } else if !has_passed && self.is_mapped(message) {

@@ -5,9 +5,8 @@
 //! pass the job back and forth, and must stop if C's member leaves. So each server that sends a
 //! redirected message adds itself to the message's *trail*.
 //!
-//! A shard knows the links of other shards and servers only by their leaf node cluster, or not at
-//! all. So the trail also lists the cluster at the other end of each leaf node connection that the
-//! message has come over, and the shard by which a stranded message leaves.
+//! A shard knows the leaf nodes of other shards only by their cluster. So the trail also lists the
+//! cluster at the other end of each leaf node connection that the message has come over.
 //!
 //! A job may so return to where it was published, and must then still avoid two kinds of member.
 //! For these, and for hubs, the first copy already has a trail:
@@ -16,7 +15,7 @@
 //! - A job from a leaf node lists the cluster's leaf nodes when it crosses a gateway, so that the
 //!   isolated ones do not get it.
 //! - A job from a hub lists the cluster's hubs and the one connection that it came over, so that no
-//!   other hub gets it.
+//!   other hub, gateway or isolated leaf node gets it.
 //!
 //! The trail is the last word in the message's list of queue groups: [`PREFIX`], one letter for the
 //! [`Redirect`], and a [`Tag`] for each place. A release that does not know it takes it for a group
@@ -31,7 +30,7 @@ pub(super) const TAGS_MAX: usize = 256;
 /// nats-server can name its group like a trail, and must not fill that of other groups' messages.
 const FIRST_TAGS_MAX: usize = 32;
 
-/// The name of a server, a cluster, a shard or a publisher in a trail.
+/// The name of a server, a cluster or a connection in a trail.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tag([u8; 8]);
 

@@ -253,12 +253,11 @@ impl Pipeline<'_> {
         let mut shards = ShardSet::NONE;
         for group in groups.filter(|_| !message.is_trace_only()) {
             let message = &Message { traced: None, ..*message };
-            let here = self.cx.mail.shard;
-            let target = self.routing.router.redirect(&mut self.conns.links, message, group, here);
-            if let Some((shard, groups)) =
-                target.and_then(|target| GroupLists::remote(target, group))
+            let target = self.routing.router.redirect(&mut self.conns.links, message, group);
+            if let Some((target, tried)) = target
+                && let Some((shard, groups)) = GroupLists::remote(target, group)
             {
-                self.cx.mail.redirect_routed(shard, sender, message, groups);
+                self.cx.mail.redirect_routed(shard, sender, message, groups, tried);
                 shards.insert(shard);
             }
         }

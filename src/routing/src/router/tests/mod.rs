@@ -9,13 +9,14 @@ use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::{
     Enforcement, Guard, Lists, Permissions, Publishing, Responses, Rules,
 };
-use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use ringmesh_base::pool::Holding;
 use ringmesh_base::subject::valid;
 use ringmesh_ring::{OwnedSocket, Time, Token};
 
 use super::{
-    InterestKey, InternalId, Message, Origin, Provenance, Redirect, RemoteTarget, Router, fence,
+    InterestKey, InternalId, Message, Origin, Provenance, Redirect, RemoteTarget, Router, Tried,
+    fence,
 };
 use crate::outbound::{Closing, Link, LinkKind, LinkTable, PendingWatermarks, RouteLink};
 use crate::sublist::{Owner, Subscription};
@@ -140,7 +141,7 @@ fn check_shares(members: &[u32], publisher: usize, seed: u64) {
                 panic!("{target:?}: there are only shards")
             };
             let origin = Origin::Shard {
-                tried: ShardSet::NONE,
+                tried: Tried::NONE,
                 groups: &name,
                 route_groups: b"",
                 redirect: Redirect::No,
@@ -285,8 +286,10 @@ fn check_redirected(is_ringmesh: bool, expected: &str) {
         fencing: fence::Fencing::ByName,
     };
     assert_eq!(shard.deliver(origin), 0);
-    let target =
-        shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP), ShardId(0));
+    let target = shard
+        .router
+        .redirect(&mut shard.links, &message(origin), valid::name(GROUP))
+        .map(|(target, _)| target);
     assert_eq!(target, Some(RemoteTarget::Link(ConnSlot::of(route))));
     let (link, pool) = shard.links.writer(ConnSlot::of(route)).unwrap();
     let batch = link.queue.take(pool).unwrap();
@@ -322,8 +325,10 @@ fn redirect_avoids_servers_that_repeat_it_and_prefers_this_cluster() {
         }
         for _ in 0..20 {
             let message = message(Origin::Internal);
-            let target =
-                shard.router.redirect(&mut shard.links, &message, valid::name(GROUP), ShardId(0));
+            let target = shard
+                .router
+                .redirect(&mut shard.links, &message, valid::name(GROUP))
+                .map(|(target, _)| target);
             assert_eq!(target, (!repeats).then_some(RemoteTarget::Link(slot)));
         }
     }
@@ -355,7 +360,7 @@ fn denied_queue_message_goes_to_each_server_twice_at_most() {
     let trail = |tags: &str| [GROUP, b" _ringmesh_trail_O", tags.as_bytes()].concat();
     let trails = ["PEERPEER", "PEERPEERSTRANGER", "PEERPEERSTRANGERPEERPEER"].map(trail);
     let shards = |groups| Origin::Shard {
-        tried: ShardSet::NONE,
+        tried: Tried::NONE,
         groups,
         route_groups: b"",
         redirect: Redirect::Open,
@@ -374,12 +379,7 @@ fn denied_queue_message_goes_to_each_server_twice_at_most() {
         cases.map(|(groups, has_more)| [(route(groups), has_more), (shards(groups), has_more)]);
     for (origin, has_more) in cases.into_iter().flatten() {
         assert_eq!(shard.deliver(origin), 0, "{origin:?}");
-        let target = shard.router.redirect(
-            &mut shard.links,
-            &message(origin),
-            valid::name(GROUP),
-            ShardId(0),
-        );
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
         assert_eq!(target.is_some(), has_more, "{origin:?}");
     }
 }
@@ -399,10 +399,10 @@ fn a_stranded_message_ends_when_its_trail_is_full() {
     for tags in 0..2 * super::trail::TAGS_MAX {
         let groups = [GROUP, b" _ringmesh_trail_S", &b"STRANGER".repeat(tags), b"xyz"].concat();
         let message = message(Origin::Gateway { groups: &groups, is_redirected: true });
-        shard.router.redirect(&mut shard.links, &message, valid::name(GROUP), ShardId(0));
+        shard.router.redirect(&mut shard.links, &message, valid::name(GROUP));
     }
-    // This server adds itself and its shard.
-    assert!(shard.received().eq([super::trail::TAGS_MAX as u64 - 1]));
+    // This server adds itself.
+    assert!(shard.received().eq([super::trail::TAGS_MAX as u64]));
 }
 
 #[test]
@@ -422,8 +422,7 @@ fn a_stranded_message_stops_going_round_once_it_finds_no_new_place() {
     for (tags, goes_on) in [(circle(4), true), (circle(5), false), (search, true)] {
         let groups = [GROUP, b" _ringmesh_trail_S", tags.as_bytes()].concat();
         let message = message(Origin::Gateway { groups: &groups, is_redirected: true });
-        let target =
-            shard.router.redirect(&mut shard.links, &message, valid::name(GROUP), ShardId(0));
+        let target = shard.router.redirect(&mut shard.links, &message, valid::name(GROUP));
         assert_eq!(target.is_some(), goes_on, "{tags}");
     }
 }
@@ -457,7 +456,7 @@ fn leaf_permissions_apply_to_the_last_queue_member() {
         shard.router.set_interest(Owner::Leaf(slot), key, 1);
         // Another shard has selected this one for the group.
         let origin = Origin::Shard {
-            tried: ShardSet::NONE,
+            tried: Tried::NONE,
             groups: GROUP,
             route_groups: b"",
             redirect: Redirect::No,
@@ -465,12 +464,7 @@ fn leaf_permissions_apply_to_the_last_queue_member() {
             except: None,
         };
         assert_eq!(shard.deliver(origin), 0);
-        let target = shard.router.redirect(
-            &mut shard.links,
-            &message(origin),
-            valid::name(GROUP),
-            ShardId(0),
-        );
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
         assert_eq!(target.is_some(), gets_it);
     }
 }
@@ -539,12 +533,7 @@ fn export_denied_subject_reaches_no_route() {
         fencing: fence::Fencing::ByName,
     };
     assert_eq!(
-        shard.router.redirect(
-            &mut shard.links,
-            &message(redirected),
-            valid::name(GROUP),
-            ShardId(0)
-        ),
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
         None
     );
 
@@ -612,12 +601,7 @@ fn queue_selection_skips_closing_connections() {
         fencing: fence::Fencing::ByName,
     };
     assert_eq!(
-        shard.router.redirect(
-            &mut shard.links,
-            &message(redirected),
-            valid::name(GROUP),
-            ShardId(0)
-        ),
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
         None
     );
 }
