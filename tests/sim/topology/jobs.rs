@@ -212,7 +212,10 @@ impl World {
         assert_eq!(received(&mut self.publisher), [0; 0], "the publisher");
         let all: Vec<_> = (0..self.published).collect();
         for observer in &mut self.observers {
-            assert_eq!(received(observer), all, "a plain subscriber");
+            // Jobs from different servers may overtake each other.
+            let mut jobs = received(observer);
+            jobs.sort_unstable();
+            assert_eq!(jobs, all, "a plain subscriber");
         }
         let mut lost: BTreeSet<_> = all.into_iter().collect();
         for job in self.members.iter_mut().flat_map(received) {
@@ -312,8 +315,6 @@ fn run_trees(seeds: impl IntoIterator<Item = u64>) {
             } else {
                 world.cut_off(&victims);
             }
-            // Jobs from different servers may overtake each other.
-            world.observers.clear();
             world.publish_from(&publishers);
             assert_eq!(world.lost(), [0; 0], "has_survivor: {has_survivor}");
         }
@@ -426,9 +427,25 @@ fn a_mapping_loses_no_job() {
         reset(start(canary), layout, false);
         let chain = "in: jobs, jobs: [{ destination: other, weight: 100, cluster: c0 }]";
         reset(start(chain), layout, false);
+        // Nor does it if the server with the failed link has no mapping, and so passes the job on.
+        reset(start("in: jobs\n#c0 jobs: [{ destination: canary, weight: 50 }]\n"), layout, false);
         // A mapping of another subject does not make the jobs wait.
         kill(start("in: jobs"), layout);
     });
+}
+
+#[test]
+fn a_job_waits_at_the_hub_rather_than_pass_the_mapping_of_a_leaf_node() {
+    let layout = layout(const { &[TOP, below(0), below(0)] }, 0, &[1], 2);
+    let settings = with_mappings("\n#c2 jobs: [{ destination: other, weight: 100 }]\n");
+    let mut world = World::start_with(0, &layout, true, &settings);
+    // The leaf node maps every first copy, so only a job that calls itself stranded is sent back.
+    let fields = format!(r#""user":"E","pass":"E","name":"mock",{CURRENT}"#);
+    let sender = world.mock(0, &fields, "");
+    world.observers.clear();
+    world.cut_off(layout.victims);
+    world.publish_over(&sender, &["LMSG jobs || q _ringmesh_trail_SAAAAAAAA"]);
+    assert_eq!(world.lost(), [0; 0]);
 }
 
 #[test]

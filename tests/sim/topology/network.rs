@@ -90,7 +90,8 @@ impl Network {
         Self::start_with(seed, sites, leafs_know_mark, "")
     }
 
-    /// Like [`start`](Self::start), with top-level `settings` for all servers.
+    /// Like [`start`](Self::start), with top-level `settings` for all servers. A comment in them
+    /// that begins with the name of a site, as in `#c0 debug: true`, applies to that site alone.
     pub fn start_with(seed: u64, sites: &[Site], leafs_know_mark: bool, settings: &str) -> Self {
         let window = SimOptions::default().window;
         Self::start_adjusted(seed, sites, leafs_know_mark, settings, window, |_| {})
@@ -113,7 +114,8 @@ impl Network {
         let mut network = Self { sim: Simulation::new(world), servers: Vec::new() };
         for (site, Site { shards, .. }) in sites.iter().enumerate() {
             for (member, shards) in shards.iter().copied().enumerate() {
-                let config = config(sites, site, member, network.servers.len()) + "\n" + settings;
+                let settings = settings.replace(&format!("#c{site} "), "");
+                let config = config(sites, site, member, network.servers.len()) + "\n" + &settings;
                 let stores = (0..shards).map(|_| None).collect();
                 let ip = ip(site, member);
                 let process = Process::start_with(

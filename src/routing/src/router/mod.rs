@@ -208,7 +208,7 @@ pub enum Origin<'a> {
         route_groups: &'a [u8],
         /// Whether the message was redirected, in which case only the named groups receive it.
         redirect: Redirect,
-        /// The shards that have redirected the message.
+        /// The shards that have redirected the message, and their best link.
         tried: Tried,
         /// How the message entered the server.
         provenance: Provenance<'a>,
@@ -307,7 +307,7 @@ impl<'a> Origin<'a> {
         matches!(self, Self::Leaf { cluster: None, groups: None, .. })
     }
 
-    /// The shards of this server that have passed the message on.
+    /// The shards of this server that have passed the message on, and their best link.
     pub(crate) const fn tried(&self) -> Tried {
         if let Self::Shard { tried, .. } = self { *tried } else { Tried::NONE }
     }

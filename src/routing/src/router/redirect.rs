@@ -214,6 +214,11 @@ impl Detours {
         leaf.cluster_name.as_ref().map_or(self.own_hubs, |name| Tag::of_name(name))
     }
 
+    /// Whether the trail says that a hub has sent the message to this cluster.
+    fn names_hub(&self, origin: &Origin<'_>) -> bool {
+        origin.trail().tags().any(|tag| tag == self.own_hubs)
+    }
+
     /// The server or the leaf node cluster that a link leads to.
     fn place_behind(&self, links: &LinkTable, slot: ConnSlot) -> Option<Tag> {
         let leaf = links.at(slot).and_then(|link| link.kind.leaf());
@@ -300,16 +305,17 @@ impl Detours {
         if self.steps.is_empty() {
             return 0;
         }
+        let time = |place: Tag| self.steps.iter().rposition(|step| *step == place);
+        let behind = |slot| time(self.place_behind(links, slot)?);
         let cluster =
-            |id| origins.interest_of(id).map_or(self.own_hubs, |(it, _)| Tag::of_name(it));
-        let place = match owner {
-            // A route leads to all that its server has, whichever member has drawn the message.
-            Owner::Route(slot)
-            | Owner::RouteLeafs(slot, _)
-            | Owner::Gateway(slot)
-            | Owner::Leaf(slot) => self.place_behind(links, slot),
-            Owner::ShardLeafs(_, id) | Owner::Import(Importer::Leaf(_, id)) => Some(cluster(id)),
-            Owner::Shard(_) => Some(self.own),
+            |id| time(origins.interest_of(id).map_or(self.own_hubs, |(it, _)| Tag::of_name(it)));
+        let position = match owner {
+            Owner::Route(slot) | Owner::Gateway(slot) | Owner::Leaf(slot) => behind(slot),
+            // A route leads to all that its server has, such as the way back to a hub. But a server
+            // that keeps no trail never shows in one.
+            Owner::RouteLeafs(slot, id) => behind(slot).or_else(|| cluster(id)),
+            Owner::ShardLeafs(_, id) | Owner::Import(Importer::Leaf(_, id)) => cluster(id),
+            Owner::Shard(_) => time(self.own),
             // Only the other shard knows the server behind such a link.
             Owner::ShardRoutes(_)
             | Owner::ShardRouteLeafs(..)
@@ -318,7 +324,7 @@ impl Detours {
             | Owner::Import(_)
             | Owner::Internal(_) => None,
         };
-        self.steps.iter().rposition(|step| Some(*step) == place).map_or(0, |at| at + 1)
+        position.map_or(0, |at| at + 1)
     }
 
     /// Whether a target is better than a member behind one of this shard's suspected links.
@@ -376,8 +382,7 @@ impl Detours {
         let is_route = link.kind.leaf().is_none() && !link.kind.is_outbound_gateway();
         // The hub would replace a description of the requester; see `may_go_to_leaf`.
         let may_return_to_hub = || {
-            origin.trail().tags().any(|tag| tag == self.own_hubs)
-                && !headers::contains(message.headers(), headers::REQUEST_INFO)
+            self.names_hub(origin) && !headers::contains(message.headers(), headers::REQUEST_INFO)
         };
         let redirect = match (origin.redirect(), origin.provenance()) {
             (Redirect::Stranded, Provenance::Hub) if may_return_to_hub() => Redirect::Stranded,
@@ -483,7 +488,9 @@ impl Router {
         let redirect = if is_redirected { trail.redirect() } else { Redirect::No };
         let hub = [self.detours.own_hubs, self.detours.connection(link)];
         let mut word = Vec::new();
-        Trail::encode(&mut word, redirect, trail.tags().chain(hub));
+        // A long trail must not push these off its end.
+        let tags = trail.tags().take(trail.capacity() - hub.len());
+        Trail::encode(&mut word, redirect, tags.chain(hub));
         // The last trail in a list is the one that counts.
         Some([groups, b" ", &word].concat())
     }
@@ -496,7 +503,8 @@ impl Router {
     fn leafs_for(&self, message: &Message<'_>) -> Leafs {
         // A message from a leaf node connection has passed the mappings, so its search is over.
         let has_passed =
-            matches!(message.origin.provenance(), Provenance::Leaf(_) | Provenance::Hub);
+            matches!(message.origin.provenance(), Provenance::Leaf(_) | Provenance::Hub)
+                || self.detours.names_hub(&message.origin);
         if !message.origin.is_stranded() {
             Leafs::All
         } else if !has_passed && self.is_mapped(message) {
@@ -518,10 +526,14 @@ impl Router {
         else {
             return false;
         };
-        let visits = message.origin.trail().tags().filter(|tag| *tag == self.detours.own);
+        // Stop after the leaf node would have kept the message, but before it would drop it.
+        let may_yet_wait = || {
+            let steps: Vec<_> = steps(&message.origin).collect();
+            steps.len() < TAGS_MAX && idle_rounds(&steps) < IDLE_ROUNDS_MAX - 1
+        };
         message.origin.is_stranded()
             && self.is_mapped(message)
-            && visits.count() < VISITS_MAX
+            && may_yet_wait()
             && names(groups).next().is_some_and(|group| {
                 may_go_to_leaf(links, slot, message, Excluded::NONE, Some(group.as_bytes()))
             })

@@ -101,8 +101,12 @@ impl<'a> Trail<'a> {
     /// The tags, oldest first, without an incomplete one, which would shift all that follow.
     pub(super) fn tags(self) -> impl Iterator<Item = Tag> + Clone {
         let tags = self.0.get(PREFIX.len() + 1..).unwrap_or_default();
-        let max = if self.is_redirected() { TAGS_MAX } else { FIRST_TAGS_MAX };
-        tags.as_chunks().0.iter().take(max).copied().map(Tag)
+        tags.as_chunks().0.iter().take(self.capacity()).copied().map(Tag)
+    }
+
+    /// The number of tags that are read.
+    pub(super) fn capacity(self) -> usize {
+        if self.is_redirected() { TAGS_MAX } else { FIRST_TAGS_MAX }
     }
 }
 

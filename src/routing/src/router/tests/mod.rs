@@ -427,6 +427,55 @@ fn a_stranded_message_stops_going_round_once_it_finds_no_new_place() {
     }
 }
 
+#[test]
+fn a_leaf_node_that_has_returned_a_message_is_tried_behind_a_peer_without_trails_too() {
+    let mut shard = Shard::new(7);
+    let [tried, untried] = ["tried", "untried"].map(|cluster| {
+        let link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        let route = ConnSlot::of(shard.links.insert(link));
+        let owner = Owner::RouteLeafs(
+            route,
+            shard.router.origins.acquire(Some(valid::name(cluster.as_bytes()))),
+        );
+        let (subject, queue) = (valid::filter(SUBJECT), Some(valid::name(GROUP)));
+        shard.router.set_interest(
+            owner,
+            InterestKey { account: AccountId::GLOBAL, subject, queue },
+            1,
+        );
+        route
+    });
+    shard.router.detours.set_peer_id(tried, Some("NPEERPEER"));
+    let groups = [GROUP, b" _ringmesh_trail_SSTRANGER"].concat();
+    let origin = Origin::Leaf {
+        slot: NOBODY,
+        cluster: Some(valid::name(b"tried")),
+        groups: Some(&groups),
+        is_redirected: true,
+        fencing: fence::Fencing::ByName,
+    };
+    for _ in 0..20 {
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.unwrap().0, RemoteTarget::Link(untried));
+    }
+}
+
+#[test]
+fn a_hub_cannot_push_its_name_off_a_trail() {
+    let mut shard = Shard::new(7);
+    shard.router.origins.acquire(Some(valid::name(b"edge")));
+    for (kind, is_redirected) in [("N", false), ("S", true)] {
+        let last_two = |tags: usize| {
+            let groups = format!("g _ringmesh_trail_{kind}{}", "STRANGER".repeat(tags));
+            let groups = shard.router.name_hub(Token::new(1, 1), groups.as_bytes(), is_redirected);
+            let tags: Vec<_> =
+                super::trail::Trail::among(&groups.unwrap()).unwrap().tags().collect();
+            *tags.last_chunk::<2>().unwrap()
+        };
+        assert!((0..300).all(|tags| last_two(tags) == last_two(0)));
+    }
+}
+
 /// A leaf node link with these permissions.
 fn leaf(rules: Rules) -> Link {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
