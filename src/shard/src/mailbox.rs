@@ -204,8 +204,8 @@ impl MailboxDriver<'_> {
             if outcome.is_served(group) {
                 continue;
             }
-            let is_stranded = outcome.is_stranded(group);
-            let origin = if is_stranded { message.origin.stranded() } else { message.origin };
+            let stranded = outcome.stranded_in(group);
+            let origin = stranded.map_or(message.origin, |it| message.origin.stranded(it));
             let message = Message { origin, ..message };
             let batched = &BatchedMessage { message, ..*batched };
             if names(groups).any(|name| name == group)

@@ -291,19 +291,26 @@ fn a_job_passes_the_killed_sites_of_several_regions() {
     for_each_seed(seeds_after(&[148_028], 0..REGIONS.len() as u64), REGIONS, kill_and_reset);
 }
 
+/// Up to three clusters at the top, and three leaf node clusters below them.
+fn random_tree(rng: &mut Rng) -> Vec<(usize, Option<usize>)> {
+    let top = 1 + rng.below(3);
+    (0..top + 3).map(|index| (1 + rng.below(3), (index >= top).then(|| rng.below(index)))).collect()
+}
+
+fn count_servers(sites: &[(usize, Option<usize>)]) -> usize {
+    sites.iter().map(|(servers, _)| servers).sum()
+}
+
 /// Every living server of a random tree publishes, while several sites at its ends are killed, or
 /// are cut off and have the only members.
 fn run_trees(seeds: impl IntoIterator<Item = u64>) {
     let _log = is_replay().then(log::print);
     for seed in seeds {
         let mut rng = Rng::new(seed).fork("tree");
-        let top = 1 + rng.below(3);
-        let site = |index| (1 + rng.below(3), (index >= top).then(|| rng.below(index)));
-        let mut sites: Vec<_> = (0..top + 3).map(site).collect();
-        let servers = |sites: &[(usize, _)]| sites.iter().map(|site| site.0).sum();
-        let living = servers(&sites);
-        sites.extend((0..2 + rng.below(3)).map(|_| (1 + rng.below(2), Some(rng.below(top + 3)))));
-        let victims: Vec<_> = (living..servers(&sites)).collect();
+        let mut sites = random_tree(&mut rng);
+        let (hubs, living) = (sites.len(), count_servers(&sites));
+        sites.extend((0..2 + rng.below(3)).map(|_| (1 + rng.below(2), Some(rng.below(hubs)))));
+        let victims: Vec<_> = (living..count_servers(&sites)).collect();
         let layout = layout(&sites, 0, &victims, rng.below(living));
         let _hint = OnPanic(|| format!("SEEDS={seed} replays {layout:?}"));
         for has_survivor in [true, false] {
@@ -561,6 +568,74 @@ fn a_job_finds_the_only_member_that_may_have_it() {
     }
 }
 
+/// Adds members that are denied the jobs to random servers, and has all servers publish.
+fn run_denials(seeds: impl IntoIterator<Item = u64>) {
+    let _log = is_replay().then(log::print);
+    for seed in seeds {
+        let mut rng = Rng::new(seed).fork("denials");
+        let sites = random_tree(&mut rng);
+        let servers = count_servers(&sites);
+        let layout = layout(&sites, 0, &[], rng.below(servers));
+        let _hint = OnPanic(|| format!("SEEDS={seed} replays {layout:?}"));
+        let mut world = World::start(seed, &layout, true);
+        (0..=rng.below(servers)).for_each(|_| world.join_denied(rng.below(servers)));
+        let publishers: Vec<_> = (0..servers).map(|server| world.connect(server, "E")).collect();
+        world.publish_from(&publishers);
+        assert_eq!(world.lost(), [0; 0]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_job_comes_back_from_any_place_that_denies_it() {
+    run_denials(seeds(0..6));
+}
+
+#[test]
+fn a_denied_job_returns_only_where_a_nats_server_would_return_it() {
+    for (fields, is_returned) in [
+        (r#""is_hub":true"#, true),
+        (r#""is_hub":true,"cluster":"east""#, false),
+        (r#""cluster":"edge""#, false),
+        // Ringmesh 0.1.0 marks what it redirects, so the job would not return again.
+        (r#""is_hub":true,"cluster":"east","ringmesh":true"#, true),
+        (&format!(r#""is_hub":true,"cluster":"east",{CURRENT}"#), true),
+        (&format!(r#""cluster":"edge",{CURRENT}"#), true),
+    ] {
+        // The seeds put the member on the link's shard, or on another.
+        for seed in 0..4 {
+            let mut world = World::start(seed, &layout(&[TOP], 0, &[], 0), false);
+            world.join_denied(0);
+            let fields = format!(r#""user":"E","pass":"E","name":"mock",{fields}"#);
+            let peer = world.mock(0, &fields, "LS+ jobs q 1\r\n");
+            peer.send(b"LMSG jobs | q 1\r\n1\r\n");
+            world.network.run_for(PROPAGATION);
+            let output = String::from_utf8(peer.take()).unwrap();
+            assert_eq!(output.matches("LMSG jobs").count(), usize::from(is_returned), "{fields}");
+            // This is how 0.1.0 passes on the job that another leaf node has returned.
+            peer.send(b"LMSG jobs || q 1\r\n1\r\n");
+            world.network.run_for(PROPAGATION);
+            assert!(!String::from_utf8(peer.take()).unwrap().contains("LMSG"), "{fields}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_job_passes_a_region_that_has_just_given_up_its_link() {
+    for_each_seed(seeds(0..2), &LAYOUTS[1..2], |seed, layout| {
+        let mut world = World::start(seed, layout, true);
+        world.kill(layout.victims);
+        // The hub goes on sending until it learns that the region has no member.
+        for _ in 0..1500 {
+            world.publisher.publish("jobs", None, None, world.published.to_string().as_bytes());
+            world.published += 1;
+            world.network.run_for(INTERVAL / 10);
+        }
+        assert_eq!(world.lost(), [0; 0]);
+    });
+}
+
 #[test]
 fn one_seed() {
     run_seeds(1..2);
@@ -578,4 +653,5 @@ fn no_job_is_lost_while_a_member_lives() {
 fn nightly_more_jobs() {
     run_seeds(100..400);
     run_trees(seeds(100..400));
+    run_denials(seeds(100..400));
 }

@@ -312,24 +312,24 @@ impl<'a> Origin<'a> {
         if let Self::Shard { tried, .. } = self { *tried } else { Tried::NONE }
     }
 
-    /// The origin with which to redirect a [stranded](Redirect::Stranded) message.
+    /// The origin with which to redirect a message that is [stranded](Redirect::is_stranded).
     #[must_use]
-    pub fn stranded(self) -> Self {
+    pub fn stranded(self, redirect: Redirect) -> Self {
         Self::Shard {
             groups: self.trail().as_bytes(),
             route_groups: &[],
-            redirect: Redirect::Stranded,
+            redirect,
             tried: self.tried(),
             provenance: self.provenance(),
             except: self.excluded(),
         }
     }
 
-    /// Whether the message is [stranded](Redirect::Stranded).
+    /// Whether the message is [stranded](Redirect::is_stranded).
     #[must_use]
     #[inline]
     pub fn is_stranded(&self) -> bool {
-        self.redirect() == Redirect::Stranded
+        self.redirect().is_stranded()
     }
 
     /// Whether the message may go to other servers of the cluster. If it came from a route or a

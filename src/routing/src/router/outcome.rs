@@ -10,7 +10,7 @@ use ringmesh_base::ids::{ConnSlot, ShardSet, SubscriptionId};
 use ringmesh_base::subject::SharedName;
 
 use super::shadows::{ImportingLeaf, ImportingStream};
-use super::{Delivered, Hop, Offer, RemoteTarget};
+use super::{Delivered, Hop, Offer, Redirect, RemoteTarget};
 
 /// What the router has done with a message, and what is left for the caller to do.
 #[derive(Debug, Default)]
@@ -32,9 +32,9 @@ pub struct Outcome {
     pub hops: Vec<Hop>,
     /// A rule that has kept the message from a subscriber, for the caller to log.
     pub withheld_by: Option<Rule>,
-    /// The queue groups in which the message is [stranded](super::Redirect::Stranded), and for
+    /// The queue groups in which the message is [stranded](Redirect::is_stranded), and for
     /// which the caller must redirect it.
-    pub stranded: Vec<SharedName>,
+    pub stranded: Vec<(SharedName, Redirect)>,
     /// A message from another shard or server names the queue groups that it is meant for. These
     /// are the named groups for which a member was found.
     pub(super) served: Vec<SharedName>,
@@ -52,10 +52,10 @@ impl Outcome {
         self.served.iter().any(|name| **name == *group)
     }
 
-    /// Whether a queue group is among the [`stranded`](Self::stranded).
+    /// How to redirect the message, if a queue group is among the [`stranded`](Self::stranded).
     #[must_use]
-    pub fn is_stranded(&self, group: &[u8]) -> bool {
-        self.stranded.iter().any(|name| **name == *group)
+    pub fn stranded_in(&self, group: &[u8]) -> Option<Redirect> {
+        self.stranded.iter().find(|(name, _)| **name == *group).map(|(_, redirect)| *redirect)
     }
 
     #[inline(always)]

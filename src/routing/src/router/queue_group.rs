@@ -27,7 +27,9 @@ use super::fence::Fencing;
 use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
 use super::redirect::link_to;
-use super::{InternalId, Message, Origin, RemoteTarget, Router, fence, is_named};
+use super::{
+    InternalId, Message, Origin, Provenance, Redirect, RemoteTarget, Router, fence, is_named,
+};
 use crate::balance::{MemberKey, Request, Verdict};
 use crate::outbound::{Link, LinkTable};
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Matches, Member, Owner, QueueMatch};
@@ -268,7 +270,9 @@ impl Publication<'_> {
         let last = Allowed { rank: Rank::Suspected, ..allowed };
         if groups.choose(queue, &self.eligible(last, queue, message), random).is_none() {
             if origin.is_stranded() {
-                self.outcome.stranded.push(queue.name.clone());
+                self.outcome.stranded.push((queue.name.clone(), origin.redirect()));
+            } else if self.is_refused(groups, queue, message) {
+                self.outcome.stranded.push((queue.name.clone(), Redirect::Refused));
             }
             return None;
         }
@@ -283,11 +287,7 @@ impl Publication<'_> {
                 && self.is_eligible(member, last, queue, message)
         };
         let is_stranded = origin.is_stranded()
-            || (!is_api(&queue.name)
-                && !message.is_trace_only()
-                && !origin.is_from_unknown_hub()
-                && groups.others(queue).any(has_failed)
-                && !self.router.is_mapped(message));
+            || (groups.others(queue).any(has_failed) && self.may_strand(message, &queue.name));
         let may_detour = origin.may_detour()
             && match origin {
                 Origin::Shard { .. } | Origin::Route { .. } => true,
@@ -295,7 +295,8 @@ impl Publication<'_> {
                 // The draw has already considered all members.
                 Origin::Client { .. } | Origin::HubRequest { .. } | Origin::Internal => false,
             };
-        let origin = if is_stranded { origin.stranded() } else { origin };
+        let redirect = if origin.is_stranded() { origin.redirect() } else { Redirect::Stranded };
+        let origin = if is_stranded { origin.stranded(redirect) } else { origin };
         let detour = Message { origin, ..*message };
         self.router.note_detours(self.links, matches, &detour);
         let ways = (&*self.links, &self.router.origins, self.router.redirect_scope(&detour));
@@ -309,9 +310,37 @@ impl Publication<'_> {
             return self.draw(groups, queue, message, last, random);
         }
         if is_stranded {
-            self.outcome.stranded.push(queue.name.clone());
+            self.outcome.stranded.push((queue.name.clone(), redirect));
         }
         None
+    }
+
+    fn may_strand(&self, message: &Message<'_>, group: &Name) -> bool {
+        !is_api(group)
+            && !fence::is_group(group)
+            && !message.is_trace_only()
+            && !message.origin.is_from_unknown_hub()
+            && !self.router.is_mapped(message)
+    }
+
+    /// Whether a message that no member here has taken is to be [refused](Redirect::Refused).
+    fn is_refused(&self, groups: &Groups, queue: &QueueMatch, message: &Message<'_>) -> bool {
+        let origin = &message.origin;
+        let is_outside = |owner: Owner| {
+            owner.is_leaf() || matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..))
+        };
+        let may_go_back = match (origin, origin.provenance()) {
+            // The draw has considered all members, or nobody has chosen this shard for the group.
+            (Origin::Client { .. } | Origin::Internal | Origin::Leaf { groups: None, .. }, _)
+            | (_, Provenance::HubRequest(_)) => false,
+            (_, Provenance::Leaf(_) | Provenance::Hub | Provenance::Gateway) => true,
+            // Within one cluster, an open message reaches all members, in fewer steps.
+            (_, Provenance::Local | Provenance::Route(_)) => {
+                groups.others(queue).filter_map(|it| self.owner(it)).any(is_outside)
+            }
+        };
+        // A closed message may have lost its trail, and would then search anew without end.
+        may_go_back && origin.may_detour() && self.may_strand(message, &queue.name)
     }
 
     /// Finds the nearest other cluster that has a member.

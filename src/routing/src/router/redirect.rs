@@ -11,6 +11,9 @@
 //! other servers keep sending its share. Withdrawing the interest would stop them, but would lose
 //! the jobs of a group that has no other member, or whose links all fail at once.
 //!
+//! If a group reaches beyond one cluster, a message that no member here takes is stranded too,
+//! because the member that may have it can be behind the very link that has brought it.
+//!
 //! A stranded message takes the way that it has tried least recently. In a tree of single servers,
 //! that is a depth-first search. Clusters have cycles, so the message can come back to a failed
 //! link while a server that it has passed still has an untried way. It therefore waits for the link
@@ -64,13 +67,23 @@ pub enum Redirect {
     /// Like `Open`, and the message may also go back: from a gateway to any other cluster, and from
     /// a leaf node connection to its sender.
     Stranded,
+    /// Like `Stranded`, because the members have left or are denied the message. That can last, so
+    /// the message must not return to a nats-server that would send it again without its trail.
+    Refused,
     /// Any member will do, and the message stays in this cluster. It has come from another cluster
     /// or a hub, or from a release that keeps no trail, so it could otherwise go round in circles.
     Closed,
 }
 
 impl Redirect {
-    pub(crate) const ALL: [Self; 4] = [Self::No, Self::Open, Self::Stranded, Self::Closed];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::No, Self::Open, Self::Stranded, Self::Refused, Self::Closed];
+
+    /// Whether the message may go back the way that it has come.
+    #[must_use]
+    pub const fn is_stranded(self) -> bool {
+        matches!(self, Self::Stranded | Self::Refused)
+    }
 
     /// The state of the copy that this shard redirects.
     pub(crate) const fn next(self) -> Self {
@@ -82,6 +95,7 @@ impl Redirect {
 pub struct Detours {
     own: Tag,
     shard: ShardId,
+    is_clustered: bool,
     /// The leaf nodes of this cluster.
     own_leafs: Tag,
     /// The hubs of this cluster.
@@ -94,6 +108,8 @@ pub struct Detours {
     steps: Vec<Tag>,
     /// The current message is stranded, and has [gone round](IDLE_ROUNDS_MAX) often enough.
     is_spent: bool,
+    /// The leaf node cluster and the hubs that have sent the current message here, if it is refused.
+    refused_to: [Option<Tag>; 2],
     /// The leaf node connections that the current message may take.
     leafs: Leafs,
     /// The time at which this shard's suspected links count as tried.
@@ -142,12 +158,14 @@ impl Detours {
         Self {
             own: Tag::of_server(""),
             shard: ShardId(0),
+            is_clustered: false,
             own_leafs: Tag::of_server(""),
             own_hubs: Tag::of_server(""),
             peers: BTreeMap::new(),
             barred: Vec::new(),
             steps: Vec::new(),
             is_spent: false,
+            refused_to: [None; 2],
             leafs: Leafs::All,
             suspected_at: 0,
             first_trail: Name::from_static("_").into(),
@@ -158,6 +176,7 @@ impl Detours {
     /// Sets the id of this server, and the name of its cluster.
     pub fn set_own_names(&mut self, server_id: &str, cluster: &str) {
         self.own = Tag::of_server(server_id);
+        self.is_clustered = !cluster.is_empty();
         self.own_leafs = Tag::of_name(cluster.as_bytes()).peers();
         // Servers that are in no cluster do not share their hubs.
         self.own_hubs = if cluster.is_empty() { self.own.peers() } else { self.own_leafs }.peers();
@@ -184,6 +203,11 @@ impl Detours {
         self.barred.extend(plain.filter_map(link_to).filter(is_foreign));
         self.steps.clear();
         self.steps.extend(steps(origin));
+        let provenance = origin.provenance();
+        let is_from_hub = provenance == Provenance::Hub || self.names_hub(origin);
+        let leaf = provenance.leaf_cluster().map(|name| Tag::of_name(name));
+        self.refused_to = [leaf, is_from_hub.then_some(self.own_hubs)]
+            .map(|sender| sender.filter(|_| origin.redirect() == Redirect::Refused));
         let steps = &self.steps;
         let rounds = if origin.is_stranded() {
             idle_rounds(steps)
@@ -284,7 +308,12 @@ impl Detours {
                 } else {
                     leaf.is_isolated
                 };
+            // A nats-server leaf node does return such a message to a hub that is in no cluster.
+            let would_circle = !leaf.is_ringmesh
+                && self.refused_to.contains(&Some(self.cluster(leaf)))
+                && (leaf.cluster != HUBS || leaf.hub_cluster.is_some());
             !is_usable
+                || would_circle
                 || is_kept_from_hub
                 || (leaf.is_isolated && self.steps.contains(&self.own_leafs))
         };
@@ -385,10 +414,12 @@ impl Detours {
             self.names_hub(origin) && !headers::contains(message.headers(), headers::REQUEST_INFO)
         };
         let redirect = match (origin.redirect(), origin.provenance()) {
-            (Redirect::Stranded, Provenance::Hub) if may_return_to_hub() => Redirect::Stranded,
+            (redirect, Provenance::Hub) if redirect.is_stranded() && may_return_to_hub() => {
+                redirect
+            }
             // The next server of this cluster cannot tell that the message is a hub's.
             (_, Provenance::Hub | Provenance::HubRequest(_)) if is_route => Redirect::Closed,
-            (redirect, _) if is_route || redirect == Redirect::Stranded => redirect.next(),
+            (redirect, _) if is_route || redirect.is_stranded() => redirect.next(),
             _ => Redirect::Closed,
         };
         let leafs = self.leafs_left_behind(origin, link);
@@ -480,7 +511,8 @@ impl Router {
     /// A leaf node may return the message, and nothing else would then keep it from another hub.
     #[must_use]
     pub fn name_hub(&self, link: Token, groups: &[u8], is_redirected: bool) -> Option<Vec<u8>> {
-        if groups.is_empty() || !(is_redirected || self.origins.has_leafs()) {
+        let may_travel = is_redirected || self.origins.has_leafs() || self.detours.is_clustered;
+        if groups.is_empty() || !may_travel {
             return None;
         }
         let trail = Trail::among(groups).filter(|trail| trail.is_redirected() == is_redirected);
@@ -505,7 +537,8 @@ impl Router {
         let has_passed =
             matches!(message.origin.provenance(), Provenance::Leaf(_) | Provenance::Hub)
                 || self.detours.names_hub(&message.origin);
-        if !message.origin.is_stranded() {
+        // Only a message that can wait for a link is better off without the others.
+        if message.origin.redirect() != Redirect::Stranded {
             Leafs::All
         } else if !has_passed && self.is_mapped(message) {
             Leafs::None

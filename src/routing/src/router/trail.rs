@@ -75,6 +75,7 @@ impl<'a> Trail<'a> {
             Redirect::No => b'N',
             Redirect::Open => b'O',
             Redirect::Stranded => b'S',
+            Redirect::Refused => b'R',
             Redirect::Closed => b'C',
         });
         word.extend(tags.flat_map(|tag| tag.0));
@@ -89,6 +90,7 @@ impl<'a> Trail<'a> {
         match self.0.get(PREFIX.len()) {
             Some(b'O') => Redirect::Open,
             Some(b'S') => Redirect::Stranded,
+            Some(b'R') => Redirect::Refused,
             _ => Redirect::Closed,
         }
     }

@@ -268,10 +268,13 @@ impl Pipeline<'_> {
     /// another shard's message, the mailbox does that, because it counts the hops.
     #[cold]
     fn redirect_stranded(&mut self, sender: Token, message: &Message<'_>, outcome: &mut Outcome) {
-        if !matches!(message.origin, Origin::Shard { .. }) {
-            let message = Message { origin: message.origin.stranded(), ..*message };
-            let groups = outcome.stranded.iter().map(|name| &**name);
-            outcome.delivery.shards |= self.redirect_routed(sender, &message, groups);
+        if matches!(message.origin, Origin::Shard { .. }) {
+            return;
+        }
+        for (group, redirect) in &outcome.stranded {
+            let message = Message { origin: message.origin.stranded(*redirect), ..*message };
+            outcome.delivery.shards |=
+                self.redirect_routed(sender, &message, std::iter::once(&**group));
         }
     }
 

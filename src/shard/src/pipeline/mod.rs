@@ -351,8 +351,8 @@ impl Pipeline<'_> {
         if let Origin::Route { groups, .. } | Origin::Gateway { groups, is_redirected: true } =
             message.origin
         {
-            let unserved =
-                names(groups).filter(|name| !outcome.is_served(name) && !outcome.is_stranded(name));
+            let unserved = names(groups)
+                .filter(|name| !outcome.is_served(name) && outcome.stranded_in(name).is_none());
             shards |= self.redirect_routed(stages.token, message, unserved);
         }
         self.routing.router.recycle(outcome);
