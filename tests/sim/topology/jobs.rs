@@ -622,6 +622,22 @@ fn a_denied_job_returns_only_where_a_nats_server_would_return_it() {
 
 #[test]
 #[ignore = "slow"]
+fn a_denied_job_tries_the_other_members_before_a_hub_that_may_keep_it() {
+    // The member is in the publisher's cluster, or behind its gateway.
+    const SITES: &[(usize, Option<usize>)] = &[(4, None), TOP];
+    const HUBBED: &[Layout<'_>] = &[layout(SITES, 0, &[], 3), layout(SITES, 0, &[], 4)];
+    for_each_seed(seeds(0..6), HUBBED, |seed, layout| {
+        let mut world = World::start(seed, layout, true);
+        let fields = r#""user":"E","pass":"E","name":"hub","is_hub":true,"cluster":"east""#;
+        let _hubs = [1, 2].map(|server| world.mock(server, fields, "LS+ jobs q 1\r\n"));
+        [1, 1, 1, 2, 2, 2].into_iter().for_each(|server| world.join_denied(server));
+        world.publish(OUTAGE);
+        assert_eq!(world.lost(), [0; 0]);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_job_passes_a_region_that_has_just_given_up_its_link() {
     for_each_seed(seeds(0..2), &LAYOUTS[1..2], |seed, layout| {
         let mut world = World::start(seed, layout, true);

@@ -38,6 +38,8 @@ pub(super) struct Publication<'a> {
     /// A subscriber's permissions were checked, so `publish` ends by caching which subscribers may
     /// receive this subject.
     is_checked: bool,
+    /// The message has been dropped for a slow member of the current queue group.
+    pub(super) is_shed: bool,
 }
 
 /// The most internal subscriptions that one message is delivered to. Each importing account has a
@@ -199,7 +201,7 @@ impl<'a> Publication<'a> {
         message: &Message<'_>,
     ) -> Self {
         let scope = router.scope(message);
-        Self { router, links, scope, outcome, request: None, is_checked: false }
+        Self { router, links, scope, outcome, request: None, is_checked: false, is_shed: false }
     }
 
     pub(super) fn owner(&self, member: Member) -> Option<Owner> {
@@ -326,6 +328,7 @@ impl<'a> Publication<'a> {
         let pending = link.queue.pending_bytes();
         if router.drop_for_slow && pending > router.marks.drop {
             router.dropped += 1;
+            self.is_shed = true;
             return self.refuse(id, Refusal::Slow, message);
         }
         if pending + message.body.len() > link.room.limit(&router.marks) {

@@ -26,7 +26,7 @@ use super::balanced::{candidate, is_balanced, service_of};
 use super::fence::Fencing;
 use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
-use super::redirect::link_to;
+use super::redirect::{is_hub, link_to};
 use super::{
     InternalId, Message, Origin, Provenance, Redirect, RemoteTarget, Router, fence, is_named,
 };
@@ -184,6 +184,7 @@ impl Publication<'_> {
         if allowed.none() {
             return;
         }
+        self.is_shed = false;
         let departures = &self.router.departures;
         let avoided = if departures.has_limited() {
             departures.shards_to_avoid((matches, groups), queue, message, |it| self.owner(it))
@@ -276,7 +277,7 @@ impl Publication<'_> {
             }
             return None;
         }
-        // Silence strands no message. It can last for minutes, in which a nats-server would pass
+        // Silence alone strands no message. It can last for minutes, in which a nats-server would pass
         // each message back and forth between two servers with silent links.
         let has_failed = |member| {
             let link = self.owner(member).and_then(link_to).and_then(|slot| self.links.at(slot));
@@ -340,7 +341,8 @@ impl Publication<'_> {
             }
         };
         // A closed message may have lost its trail, and would then search anew without end.
-        may_go_back && origin.may_detour() && self.may_strand(message, &queue.name)
+        // One that is shed for a slow member would add to the overload.
+        may_go_back && origin.may_detour() && !self.is_shed && self.may_strand(message, &queue.name)
     }
 
     /// Finds the nearest other cluster that has a member.
@@ -500,11 +502,15 @@ impl Publication<'_> {
             _ => Rank::of(owner, self.links, &queue.name),
         };
         let Router { detours, origins, .. } = &*self.router;
-        let is_tried =
-            || rank != Rank::Suspected && detours.tried_at(self.links, origins, owner) > 0;
+        // The caller redirects to these members, if no other is left.
+        let is_put_off = || {
+            rank != Rank::Suspected
+                && (detours.tried_at(self.links, origins, owner) > 0
+                    || (message.origin.is_stranded() && is_hub(self.links, owner)))
+        };
         if rank != allowed.rank
             || (message.origin.is_redirected()
-                && (detours.is_barred(self.links, owner) || is_tried()))
+                && (detours.is_barred(self.links, owner) || is_put_off()))
             || owner.leaf_cluster().is_some_and(|cluster| self.scope.excluded.contains(cluster))
         {
             return false;

@@ -20,8 +20,8 @@
 //! only after further [rounds](IDLE_ROUNDS_MAX) that have led to no new place.
 //!
 //! A message is not stranded if a mapping of this server matches its subject; see
-//! [`Router::must_send_back`]. Nor does a stranded message go to a leaf node or hub that does not
-//! [take it](LeafLink::takes_stranded).
+//! [`Router::must_send_back`]. Nor does a message for a failed link go to a leaf node or hub that
+//! does not [take it](LeafLink::takes_stranded).
 //!
 //! Invariant: a redirected message is for its queue group only, wherever it goes from here.
 //! Subscribers outside the group have already had their copy; see [`Plain::Served`]. A nats-server
@@ -68,7 +68,7 @@ pub enum Redirect {
     /// a leaf node connection to its sender.
     Stranded,
     /// Like `Stranded`, because the members have left or are denied the message. That can last, so
-    /// the message must not return to a nats-server that would send it again without its trail.
+    /// the message goes to a nats-server, which drops its trail, only where a nats-server sends it.
     Refused,
     /// Any member will do, and the message stays in this cluster. It has come from another cluster
     /// or a hub, or from a release that keeps no trail, so it could otherwise go round in circles.
@@ -108,8 +108,8 @@ pub struct Detours {
     steps: Vec<Tag>,
     /// The current message is stranded, and has [gone round](IDLE_ROUNDS_MAX) often enough.
     is_spent: bool,
-    /// The leaf node cluster and the hubs that have sent the current message here, if it is refused.
-    refused_to: [Option<Tag>; 2],
+    /// How the current message has entered this cluster, if it is [refused](Redirect::Refused).
+    refusal: Option<Entry>,
     /// The leaf node connections that the current message may take.
     leafs: Leafs,
     /// The time at which this shard's suspected links count as tried.
@@ -118,6 +118,30 @@ pub struct Detours {
     first_trail: SharedName,
     /// A buffer for a trail.
     pub(super) word: Vec<u8>,
+}
+
+/// What is known of the way by which a message has entered this cluster.
+#[derive(Clone, Copy)]
+struct Entry {
+    leaf_cluster: Option<Tag>,
+    is_from_hub: bool,
+    is_from_gateway: bool,
+}
+
+impl Entry {
+    /// Whether a nats-server would pass the message on over `link`. Another nats-server relies on
+    /// that rule alone to end the message, and to keep it from isolated leaf nodes.
+    fn is_passed_by_nats_server(self, link: &Link) -> bool {
+        match link.kind.leaf() {
+            // It can tell that a message would return to its hub only by the hub's cluster name.
+            Some(hub) if hub.cluster == HUBS => !self.is_from_hub || hub.hub_cluster.is_none(),
+            Some(leaf) => {
+                leaf.cluster_name.as_ref().map(|it| Tag::of_name(it)) != self.leaf_cluster
+            }
+            None if link.kind.is_outbound_gateway() => !self.is_from_gateway,
+            None => !self.is_from_hub,
+        }
+    }
 }
 
 /// Which leaf node connections a redirected message may take.
@@ -151,6 +175,20 @@ enum Distance {
     Server,
     Cluster,
     OtherCluster,
+    /// A hub may keep the message. If it returns it, the message counts as the hub's, and is barred
+    /// from gateways and isolated leaf nodes.
+    Hub,
+}
+
+impl Distance {
+    const COUNT: usize = 4;
+}
+
+impl Drawbacks {
+    /// The time and the distance as one number of the same order, for other shards to compare.
+    const fn cost(self) -> usize {
+        self.tried_at * Distance::COUNT + self.distance as usize
+    }
 }
 
 impl Detours {
@@ -165,7 +203,7 @@ impl Detours {
             barred: Vec::new(),
             steps: Vec::new(),
             is_spent: false,
-            refused_to: [None; 2],
+            refusal: None,
             leafs: Leafs::All,
             suspected_at: 0,
             first_trail: Name::from_static("_").into(),
@@ -204,10 +242,11 @@ impl Detours {
         self.steps.clear();
         self.steps.extend(steps(origin));
         let provenance = origin.provenance();
-        let is_from_hub = provenance == Provenance::Hub || self.names_hub(origin);
-        let leaf = provenance.leaf_cluster().map(|name| Tag::of_name(name));
-        self.refused_to = [leaf, is_from_hub.then_some(self.own_hubs)]
-            .map(|sender| sender.filter(|_| origin.redirect() == Redirect::Refused));
+        self.refusal = (origin.redirect() == Redirect::Refused).then(|| Entry {
+            leaf_cluster: provenance.leaf_cluster().map(|name| Tag::of_name(name)),
+            is_from_hub: provenance == Provenance::Hub || self.names_hub(origin),
+            is_from_gateway: provenance == Provenance::Gateway,
+        });
         let steps = &self.steps;
         let rounds = if origin.is_stranded() {
             idle_rounds(steps)
@@ -272,6 +311,7 @@ impl Detours {
         let leafs = link.and_then(|link| self.leafs_left_behind(origin, link));
         let tags = origin.trail().tags().chain(publisher).chain(hubs).chain(leafs);
         tags.clone().next().filter(|_| link.is_none_or(|link| link.kind.is_ringmesh()))?;
+        self.word.clear();
         Trail::encode(&mut self.word, Redirect::No, tags);
         if **self.first_trail != *self.word {
             self.first_trail = Name::new(&self.word).ok()?.into();
@@ -308,16 +348,16 @@ impl Detours {
                 } else {
                     leaf.is_isolated
                 };
-            // A nats-server leaf node does return such a message to a hub that is in no cluster.
-            let would_circle = !leaf.is_ringmesh
-                && self.refused_to.contains(&Some(self.cluster(leaf)))
-                && (leaf.cluster != HUBS || leaf.hub_cluster.is_some());
             !is_usable
-                || would_circle
                 || is_kept_from_hub
                 || (leaf.is_isolated && self.steps.contains(&self.own_leafs))
         };
+        let foreign = links.at(slot).filter(|link| !link.kind.is_ringmesh());
         self.barred.contains(&slot)
+            || self
+                .refusal
+                .zip(foreign)
+                .is_some_and(|(it, link)| !it.is_passed_by_nats_server(link))
             || (self.is_spent
                 && self.place_behind(links, slot).is_some_and(|it| self.steps.contains(&it)))
             || (is_from_hub && matches!(owner, Owner::Gateway(_)))
@@ -363,7 +403,7 @@ impl Detours {
 
     /// Whether a shard that has passed the message on has a link that is such a target.
     pub(super) fn has_passed_promising(&self, origin: &Origin<'_>) -> bool {
-        origin.tried().exit_before(self.suspected_at, self.shard).is_some()
+        origin.tried().exit_below(self.suspected_at * Distance::COUNT, self.shard).is_some()
     }
 
     /// The target that leads the current message to a member; `None` if it must not go there.
@@ -389,6 +429,8 @@ impl Detours {
             },
             distance: if matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)) {
                 Distance::OtherCluster
+            } else if is_hub(links, owner) {
+                Distance::Hub
             } else if !owner.is_routed() && matches!(provenance, Provenance::Route(_)) {
                 Distance::Server
             } else {
@@ -424,6 +466,7 @@ impl Detours {
         };
         let leafs = self.leafs_left_behind(origin, link);
         let tags = steps(origin).chain(leafs).chain([self.own]);
+        word.clear();
         Trail::encode(word, redirect, tags.clone());
         Name::new(word).ok().filter(|_| tags.count() <= TAGS_MAX)
     }
@@ -482,10 +525,10 @@ impl Router {
         let here = self.detours.shard;
         let targets = || groups.others(queue).filter_map(assess);
         let own = targets().filter(|(_, target)| target.shard().is_none());
-        let tried = message.origin.tried().with(here, own.map(|(found, _)| found.tried_at).min());
+        let tried = message.origin.tried().with(here, own.map(|(found, _)| found.cost()).min());
         let least = targets().map(|(found, _)| found).min();
-        let time = least.filter(|least| !least.is_tried).map_or(usize::MAX, |least| least.tried_at);
-        if let Some(shard) = tried.exit_before(time, here) {
+        let cost = least.filter(|least| !least.is_tried).map_or(usize::MAX, Drawbacks::cost);
+        if let Some(shard) = tried.exit_below(cost, here) {
             return Some((RemoteTarget::Shard(shard), tried));
         }
         let least = least?;
@@ -519,12 +562,14 @@ impl Router {
         let trail = trail.unwrap_or_default();
         let redirect = if is_redirected { trail.redirect() } else { Redirect::No };
         let hub = [self.detours.own_hubs, self.detours.connection(link)];
-        let mut word = Vec::new();
+        // The last trail in a list is the one that counts.
+        let mut list = Vec::with_capacity(2 * groups.len() + 64);
+        list.extend_from_slice(groups);
+        list.push(b' ');
         // A long trail must not push these off its end.
         let tags = trail.tags().take(trail.capacity() - hub.len());
-        Trail::encode(&mut word, redirect, tags.chain(hub));
-        // The last trail in a list is the one that counts.
-        Some([groups, b" ", &word].concat())
+        Trail::encode(&mut list, redirect, tags.chain(hub));
+        Some(list)
     }
 
     /// Whether one of this server's mappings matches the subject of `message`.
@@ -537,7 +582,8 @@ impl Router {
         let has_passed =
             matches!(message.origin.provenance(), Provenance::Leaf(_) | Provenance::Hub)
                 || self.detours.names_hub(&message.origin);
-        // Only a message that can wait for a link is better off without the others.
+        // Ringmesh 0.1.0 or a mapping may lose the message. So one that can wait for a failed link
+        // avoids them, whereas a refused one has nowhere to wait.
         if message.origin.redirect() != Redirect::Stranded {
             Leafs::All
         } else if !has_passed && self.is_mapped(message) {
@@ -597,6 +643,12 @@ impl Router {
         let skips_gateways = !message.origin.may_be_redirected_to_cluster();
         Scope { skips_gateways, ..self.scope(message) }
     }
+}
+
+/// Whether `owner` stands for a hub of this server.
+pub(super) fn is_hub(links: &LinkTable, owner: Owner) -> bool {
+    let own = || Some(links.at(owner.link()?)?.kind.leaf()?.cluster);
+    owner.leaf_cluster().or_else(own) == Some(HUBS)
 }
 
 /// The link of this shard behind which a subscriber is, in whichever account.

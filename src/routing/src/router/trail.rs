@@ -67,9 +67,8 @@ impl<'a> Trail<'a> {
         words(groups).filter(|word| is_trail(word)).last().map(Self)
     }
 
-    /// Replaces `word` with a trail.
+    /// Appends a trail to `word`.
     pub(super) fn encode(word: &mut Vec<u8>, redirect: Redirect, tags: impl Iterator<Item = Tag>) {
-        word.clear();
         word.extend_from_slice(PREFIX);
         word.push(match redirect {
             Redirect::No => b'N',

@@ -18,8 +18,8 @@ pub struct Tried {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Exit {
     shard: ShardId,
-    /// The time at which the message last tried that way; 0 if it has not.
-    tried_at: u16,
+    /// The drawbacks of that way; less is better.
+    cost: u16,
 }
 
 impl Tried {
@@ -32,24 +32,24 @@ impl Tried {
         self.shards.contains(shard)
     }
 
-    /// Adds `shard`, whose best link the message has tried at this time; `None` if it has no link.
-    pub(super) fn with(self, shard: ShardId, tried_at: Option<usize>) -> Self {
-        let own = tried_at.and_then(|at| Some(Exit { shard, tried_at: at.try_into().ok()? }));
+    /// Adds `shard`, whose best link has this `cost`; `None` if it has no link.
+    pub(super) fn with(self, shard: ShardId, cost: Option<usize>) -> Self {
+        let own = cost.and_then(|cost| Some(Exit { shard, cost: cost.try_into().ok()? }));
         // What the shard has offered before may have failed since.
         let other = self.exit.filter(|exit| exit.shard != shard);
-        let exit = own.into_iter().chain(other).min_by_key(|exit| exit.tried_at);
+        let exit = own.into_iter().chain(other).min_by_key(|exit| exit.cost);
         Self { shards: self.shards | ShardSet::of(shard), exit }
     }
 
-    /// The shard with the best link, if that was last tried before `time` and is not `here`.
-    pub(super) fn exit_before(self, time: usize, here: ShardId) -> Option<ShardId> {
-        let exit = self.exit.filter(|exit| usize::from(exit.tried_at) < time)?;
+    /// The shard with the best link, if that costs less than `cost` and the shard is not `here`.
+    pub(super) fn exit_below(self, cost: usize, here: ShardId) -> Option<ShardId> {
+        let exit = self.exit.filter(|exit| usize::from(exit.cost) < cost)?;
         (exit.shard != here).then_some(exit.shard)
     }
 
     pub(crate) fn encode(self) -> [u8; Self::BYTES as usize] {
         let shards: u64 = self.shards.iter().map(|shard| 1_u64 << shard.0).sum();
-        let exit = self.exit.map_or([0; 4], |exit| [1, exit.shard.0, exit.tried_at, 0]);
+        let exit = self.exit.map_or([0; 4], |exit| [1, exit.shard.0, exit.cost, 0]);
         let mut bytes = [0; _];
         bytes[..8].copy_from_slice(&shards.to_le_bytes());
         bytes[8..].copy_from_slice(exit.map(u16::to_le_bytes).as_flattened());
@@ -61,7 +61,7 @@ impl Tried {
     pub(crate) fn decode(bytes: &[u8]) -> Self {
         let is_set = |shard: &u16| bytes[usize::from(shard / 8)] & 1 << (shard % 8) != 0;
         let word = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
-        let exit = (word(8) != 0).then(|| Exit { shard: ShardId(word(10)), tried_at: word(12) });
+        let exit = (word(8) != 0).then(|| Exit { shard: ShardId(word(10)), cost: word(12) });
         Self { shards: (0..64).filter(is_set).map(ShardId).collect(), exit }
     }
 }
@@ -77,8 +77,8 @@ mod tests {
         for tried in [Tried::NONE, tried, Tried::NONE.with(last, Some(300))] {
             assert_eq!(Tried::decode(&tried.encode()), tried);
         }
-        assert_eq!([7, 8].map(|time| tried.exit_before(time, last)), [None, Some(first)]);
-        assert_eq!(tried.exit_before(8, first), None);
-        assert_eq!(tried.with(first, None).exit_before(usize::MAX, last), None);
+        assert_eq!([7, 8].map(|cost| tried.exit_below(cost, last)), [None, Some(first)]);
+        assert_eq!(tried.exit_below(8, first), None);
+        assert_eq!(tried.with(first, None).exit_below(usize::MAX, last), None);
     }
 }

@@ -348,6 +348,7 @@ impl Pipeline<'_> {
         }
         let outcome = self.fan_out(stages.token, false, message);
         let mut shards = outcome.delivery.shards;
+        // A gateway's first copy goes on only if it is stranded, which `fan_out` has seen to.
         if let Origin::Route { groups, .. } | Origin::Gateway { groups, is_redirected: true } =
             message.origin
         {

@@ -461,6 +461,61 @@ fn a_leaf_node_that_has_returned_a_message_is_tried_behind_a_peer_without_trails
 }
 
 #[test]
+fn a_refused_message_takes_no_way_to_a_nats_server_that_one_would_not_take() {
+    let gateway = |is_ringmesh| LinkKind::OutboundGateway {
+        sharing: crate::router::Sharing::Nothing,
+        supports_trace_only: true,
+        is_ringmesh,
+    };
+    let route = |is_ringmesh| LinkKind::Route(RouteLink { is_ringmesh, ..RouteLink::default() });
+    for (kind, provenance, goes_on) in [
+        (gateway(false), Provenance::Gateway, false),
+        (gateway(false), Provenance::Local, true),
+        (gateway(true), Provenance::Gateway, true),
+        (route(false), Provenance::Hub, false),
+        (route(false), Provenance::Gateway, true),
+        (route(true), Provenance::Hub, true),
+    ] {
+        let mut shard = Shard::new(7);
+        let owner = if kind.is_outbound_gateway() { Owner::Gateway } else { Owner::Route };
+        let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        link.kind = kind;
+        let owner = owner(ConnSlot::of(shard.links.insert(link)));
+        let (subject, queue) = (valid::filter(SUBJECT), Some(valid::name(GROUP)));
+        shard.router.set_interest(
+            owner,
+            InterestKey { account: AccountId::GLOBAL, subject, queue },
+            1,
+        );
+        let origin = Origin::Shard {
+            tried: Tried::NONE,
+            groups: GROUP,
+            route_groups: b"",
+            redirect: Redirect::Refused,
+            provenance,
+            except: None,
+        };
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.is_some(), goes_on, "{owner:?}, {provenance:?}");
+    }
+}
+
+#[test]
+fn a_message_that_is_shed_for_a_slow_member_is_not_refused() {
+    for is_slow in [false, true] {
+        let mut shard = Shard::new(7);
+        let member = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        shard.subscribe_by(if is_slow { member } else { denied("q.*") }, Some(GROUP));
+        (shard.router.drop_for_slow, shard.router.marks.drop) = (true, 0);
+        let message = message(Origin::Gateway { groups: GROUP, is_redirected: false });
+        // The first message makes the member slow.
+        let [_, outcome] = [(); 2].map(|()| shard.router.publish(&mut shard.links, &message));
+        assert_eq!(outcome.delivery.local, 0);
+        assert_eq!(outcome.stranded_in(GROUP), (!is_slow).then_some(Redirect::Refused));
+    }
+}
+
+#[test]
 fn a_hub_cannot_push_its_name_off_a_trail() {
     let mut shard = Shard::new(7);
     shard.router.origins.acquire(Some(valid::name(b"edge")));
