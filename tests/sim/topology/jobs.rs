@@ -588,7 +588,8 @@ fn run_denials(seeds: impl IntoIterator<Item = u64>) {
 #[test]
 #[ignore = "slow"]
 fn a_job_comes_back_from_any_place_that_denies_it() {
-    run_denials(seeds(0..6));
+    // Here, the job first leaves the member's server without trying the member's shard.
+    run_denials(seeds_after(&[5134], 0..6));
 }
 
 #[test]

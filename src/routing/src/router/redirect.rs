@@ -384,9 +384,10 @@ impl Detours {
             // that keeps no trail never shows in one.
             Owner::RouteLeafs(slot, id) => behind(slot).or_else(|| cluster(id)),
             Owner::ShardLeafs(_, id) | Owner::Import(Importer::Leaf(_, id)) => cluster(id),
-            Owner::Shard(_) => time(self.own),
-            // Only the other shard knows the server behind such a link.
-            Owner::ShardRoutes(_)
+            // The message may have left this server without trying that shard's clients, and only
+            // that shard knows the servers behind its links.
+            Owner::Shard(_)
+            | Owner::ShardRoutes(_)
             | Owner::ShardRouteLeafs(..)
             | Owner::ShardGateway(..)
             | Owner::Client(_)
