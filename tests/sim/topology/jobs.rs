@@ -83,6 +83,8 @@ struct World {
     /// A plain subscriber on each server that stays.
     observers: Vec<Connection>,
     published: usize,
+    /// The number of clients that take turns in publishing.
+    turns: usize,
 }
 
 impl World {
@@ -112,7 +114,16 @@ impl World {
         let observers = observers.map(|server| connect(server, "jobs")).collect();
         let publisher = connect(layout.publisher, "nothing");
         network.run_for(PROPAGATION);
-        Self { network, addresses, publisher, subject: "jobs", members, observers, published: 0 }
+        Self {
+            network,
+            addresses,
+            publisher,
+            subject: "jobs",
+            members,
+            observers,
+            published: 0,
+            turns: 1,
+        }
     }
 
     fn address(&self, server: usize, port: u16) -> SocketAddr {
@@ -169,6 +180,7 @@ impl World {
 
     /// Has each of the `publishers` send a few jobs during an outage.
     fn publish_from(&mut self, publishers: &[Connection]) {
+        self.turns = publishers.len();
         for _ in 0..10 {
             for publisher in publishers {
                 publisher.publish(self.subject, None, None, self.published.to_string().as_bytes());
@@ -210,12 +222,14 @@ impl World {
     fn lost(&mut self) -> Vec<usize> {
         self.network.run_for(10 * PROPAGATION);
         assert_eq!(received(&mut self.publisher), [0; 0], "the publisher");
-        let all: Vec<_> = (0..self.published).collect();
+        // Only the jobs of different publishers may overtake each other. The sort is stable.
+        let by_publisher = |mut jobs: Vec<usize>| {
+            jobs.sort_by_key(|job| job % self.turns);
+            jobs
+        };
+        let all = by_publisher((0..self.published).collect());
         for observer in &mut self.observers {
-            // Jobs from different servers may overtake each other.
-            let mut jobs = received(observer);
-            jobs.sort_unstable();
-            assert_eq!(jobs, all, "a plain subscriber");
+            assert_eq!(by_publisher(received(observer)), all, "a plain subscriber");
         }
         let mut lost: BTreeSet<_> = all.into_iter().collect();
         for job in self.members.iter_mut().flat_map(received) {
