@@ -17,6 +17,7 @@ use ringmesh_proto::route::RoutedHead;
 use super::local_subjects::crosses_gateway;
 use super::origin::{Excluded, HUBS, Provenance};
 use super::publish::{Publication, headers_for, is_replication, size_of_body, write};
+use super::redirect::is_hub;
 use super::{Delivery, Forwarded, Message, Origin, Outcome, RemoteTarget, Router, fence};
 use crate::outbound::{Cargo, LinkTable, Traffic};
 use crate::sublist::Owner;
@@ -333,13 +334,8 @@ pub(super) fn may_cross(links: &LinkTable, slot: ConnSlot, message: &Message<'_>
 /// sending hub looks the same as the interest of a second hub.
 pub(super) fn is_between_hubs(links: &LinkTable, owner: Owner, message: &Message<'_>) -> bool {
     let Origin::Leaf { slot: sender, cluster: None, .. } = message.origin else { return false };
-    let cluster = match owner {
-        Owner::Leaf(slot) if slot != sender && links.is_open(slot) => {
-            links.at(slot).and_then(|link| link.kind.leaf()).map(|leaf| leaf.cluster)
-        }
-        _ => owner.leaf_cluster(),
-    };
-    cluster == Some(HUBS) && message.account != AccountId::SYSTEM
+    let is_other = !matches!(owner, Owner::Leaf(slot) if slot == sender || !links.is_open(slot));
+    is_other && is_hub(links, owner) && message.account != AccountId::SYSTEM
 }
 
 /// Whether a leaf node may receive a message. It must not return to its origin cluster unless it is

@@ -327,9 +327,7 @@ impl Publication<'_> {
     /// Whether a message that no member here has taken is to be [refused](Redirect::Refused).
     fn is_refused(&self, groups: &Groups, queue: &QueueMatch, message: &Message<'_>) -> bool {
         let origin = &message.origin;
-        let is_outside = |owner: Owner| {
-            owner.is_leaf() || matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..))
-        };
+        let is_outside = |owner: Owner| owner.is_leaf() || owner.is_gateway();
         let may_go_back = match (origin, origin.provenance()) {
             // The draw has considered all members, or nobody has chosen this shard for the group.
             (Origin::Client { .. } | Origin::Internal | Origin::Leaf { groups: None, .. }, _)

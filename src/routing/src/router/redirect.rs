@@ -334,25 +334,8 @@ impl Detours {
     /// been there too often, or must not take the link that leads there.
     pub(super) fn is_barred(&self, links: &LinkTable, owner: Owner) -> bool {
         let Some(slot) = link_to(owner) else { return false };
-        // After a route, only the trail says that the message is a hub's.
-        let is_from_hub = self.steps.contains(&self.own_hubs);
-        let is_barred = |leaf: &LeafLink| {
-            let is_usable = match self.leafs {
-                Leafs::All => true,
-                Leafs::TakingStranded => leaf.takes_stranded,
-                Leafs::None => false,
-            };
-            let is_kept_from_hub = is_from_hub
-                && if leaf.cluster == HUBS {
-                    !self.steps.contains(&self.connection(links.token(slot)))
-                } else {
-                    leaf.is_isolated
-                };
-            !is_usable
-                || is_kept_from_hub
-                || (leaf.is_isolated && self.steps.contains(&self.own_leafs))
-        };
         let foreign = links.at(slot).filter(|link| !link.kind.is_ringmesh());
+        let leaf = links.at(slot).and_then(|link| link.kind.leaf());
         self.barred.contains(&slot)
             || self
                 .refusal
@@ -360,8 +343,32 @@ impl Detours {
                 .is_some_and(|(it, link)| !it.is_passed_by_nats_server(link))
             || (self.is_spent
                 && self.place_behind(links, slot).is_some_and(|it| self.steps.contains(&it)))
-            || (is_from_hub && matches!(owner, Owner::Gateway(_)))
-            || links.at(slot).and_then(|link| link.kind.leaf()).is_some_and(is_barred)
+            || (matches!(owner, Owner::Gateway(_)) && self.is_from_hub())
+            || leaf.is_some_and(|leaf| !self.may_take(links.token(slot), leaf))
+    }
+
+    /// Whether the current message may take the leaf node connection `link`.
+    fn may_take(&self, link: Token, leaf: &LeafLink) -> bool {
+        let is_usable = match self.leafs {
+            Leafs::All => true,
+            Leafs::TakingStranded => leaf.takes_stranded,
+            Leafs::None => false,
+        };
+        let is_kept_from_hub = self.is_from_hub()
+            && if leaf.cluster == HUBS {
+                !self.steps.contains(&self.connection(link))
+            } else {
+                leaf.is_isolated
+            };
+        is_usable
+            && !is_kept_from_hub
+            && !(leaf.is_isolated && self.steps.contains(&self.own_leafs))
+    }
+
+    /// Whether a hub has sent the current message to this cluster. After a route, only the trail
+    /// says so.
+    fn is_from_hub(&self) -> bool {
+        self.steps.contains(&self.own_hubs)
     }
 
     /// The time at which the current message last tried the way to `owner`; 0 if it has not.
@@ -428,7 +435,7 @@ impl Detours {
                 Some(LinkHealth::Suspected) => self.suspected_at,
                 Some(LinkHealth::Connected) | None => self.tried_at(links, origins, owner),
             },
-            distance: if matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)) {
+            distance: if owner.is_gateway() {
                 Distance::OtherCluster
             } else if is_hub(links, owner) {
                 Distance::Hub

@@ -86,6 +86,12 @@ impl Owner {
         matches!(self, Self::Leaf(_)) || self.leaf_cluster().is_some()
     }
 
+    /// Whether the owner is behind a gateway of any shard.
+    #[must_use]
+    pub const fn is_gateway(self) -> bool {
+        matches!(self, Self::Gateway(_) | Self::ShardGateway(..))
+    }
+
     /// The origin cluster of leaf nodes that are not connected to this shard.
     #[must_use]
     pub const fn leaf_cluster(self) -> Option<u32> {
