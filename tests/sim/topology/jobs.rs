@@ -653,6 +653,24 @@ fn a_denied_job_tries_the_other_members_before_a_hub_that_may_keep_it() {
 
 #[test]
 #[ignore = "slow"]
+fn a_returned_job_tries_all_of_a_server_before_the_hub_of_another() {
+    // The member is in the cluster, or on one of its leaf nodes. Every server has a denied member.
+    const SITES: &[(usize, Option<usize>)] = &[(3, None), below(0), below(0), below(0), below(0)];
+    const HUBBED: &[Layout<'_>] = &[layout(SITES, 0, &[], 1), layout(SITES, 0, &[], 3)];
+    for_each_seed(seeds(0..6), HUBBED, |seed, layout| {
+        let mut world = World::start(seed, layout, true);
+        let fields = r#""user":"E","pass":"E","name":"hub","is_hub":true,"cluster":"east""#;
+        let _hubs = [0, 1, 2].map(|server| world.mock(server, fields, "LS+ jobs q 1\r\n"));
+        let servers = 0..count_servers(SITES);
+        servers.clone().for_each(|server| world.join_denied(server));
+        let publishers: Vec<_> = servers.map(|server| world.connect(server, "E")).collect();
+        world.publish_from(&publishers);
+        assert_eq!(world.lost(), [0; 0]);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_job_passes_a_region_that_has_just_given_up_its_link() {
     for_each_seed(seeds(0..2), &LAYOUTS[1..2], |seed, layout| {
         let mut world = World::start(seed, layout, true);

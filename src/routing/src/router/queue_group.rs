@@ -16,7 +16,8 @@
 //!
 //! The last tier has the members behind [suspected](LinkHealth::Suspected) links. Those in places
 //! that have passed the message on are in no tier: the caller [redirects](super::redirect) the
-//! message, and may then choose them.
+//! message, and may then choose them. For a stranded message, so are all members but this server's
+//! own clients and leaf nodes.
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;
@@ -277,8 +278,8 @@ impl Publication<'_> {
             }
             return None;
         }
-        // Silence alone strands no message. It can last for minutes, in which a nats-server would pass
-        // each message back and forth between two servers with silent links.
+        // Silence alone strands no message. It can last for minutes, in which a nats-server would
+        // pass each message back and forth between two servers with silent links.
         let has_failed = |member| {
             let link = self.owner(member).and_then(link_to).and_then(|slot| self.links.at(slot));
             // The message could not come back to wait for a link that takes no stranded messages.
@@ -339,7 +340,7 @@ impl Publication<'_> {
             }
         };
         // A closed message may have lost its trail, and would then search anew without end.
-        // One that is shed for a slow member would add to the overload.
+        // Nor does shedding for a slow member begin a search, which would add to the overload.
         may_go_back && origin.may_detour() && !self.is_shed && self.may_strand(message, &queue.name)
     }
 
@@ -502,9 +503,10 @@ impl Publication<'_> {
         let Router { detours, origins, .. } = &*self.router;
         // The caller redirects to these members, if no other is left.
         let is_put_off = || {
+            let is_beyond = || owner.is_routed() || owner.is_gateway() || is_hub(self.links, owner);
             rank != Rank::Suspected
                 && (detours.tried_at(self.links, origins, owner) > 0
-                    || (message.origin.is_stranded() && is_hub(self.links, owner)))
+                    || (message.origin.is_stranded() && is_beyond()))
         };
         if rank != allowed.rank
             || (message.origin.is_redirected()

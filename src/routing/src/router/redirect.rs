@@ -110,6 +110,8 @@ pub struct Detours {
     is_spent: bool,
     /// How the current message has entered this cluster, if it is [refused](Redirect::Refused).
     refusal: Option<Entry>,
+    /// This server has no client or leaf node left in the group of the current message.
+    is_vacated: bool,
     /// The leaf node connections that the current message may take.
     leafs: Leafs,
     /// The time at which this shard's suspected links count as tried.
@@ -125,6 +127,7 @@ pub struct Detours {
 struct Entry {
     leaf_cluster: Option<Tag>,
     is_from_hub: bool,
+    /// Only the server with the gateway knows this; a route does not carry it.
     is_from_gateway: bool,
 }
 
@@ -170,8 +173,9 @@ pub(super) struct Drawbacks {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Distance {
-    /// The target is on this server, to which a route has brought the message. All such members
-    /// must have their turn before the message leaves, because it may not come back.
+    /// The target is a client or leaf node of this server, and the message is stranded or has come
+    /// over a route. All such members must have their turn before the message leaves: the next
+    /// server takes this one for tried, and may give the message to a hub that keeps it.
     Server,
     Cluster,
     OtherCluster,
@@ -185,7 +189,7 @@ impl Distance {
 }
 
 impl Drawbacks {
-    /// The time and the distance as one number of the same order, for other shards to compare.
+    /// The time and the distance as one number that sorts as they do, for other shards to compare.
     const fn cost(self) -> usize {
         self.tried_at * Distance::COUNT + self.distance as usize
     }
@@ -204,6 +208,7 @@ impl Detours {
             steps: Vec::new(),
             is_spent: false,
             refusal: None,
+            is_vacated: false,
             leafs: Leafs::All,
             suspected_at: 0,
             first_trail: Name::from_static("_").into(),
@@ -334,7 +339,10 @@ impl Detours {
     /// been there too often, or must not take the link that leads there.
     pub(super) fn is_barred(&self, links: &LinkTable, owner: Owner) -> bool {
         let Some(slot) = link_to(owner) else { return false };
-        let foreign = links.at(slot).filter(|link| !link.kind.is_ringmesh());
+        // A server without members soon gets no more messages, so these cannot circle. If its last
+        // worker drains, a hub's jobs may have no other way than to a peer that is a nats-server.
+        let is_harmless = self.is_vacated && matches!(owner, Owner::Route(_));
+        let foreign = links.at(slot).filter(|link| !link.kind.is_ringmesh() && !is_harmless);
         let leaf = links.at(slot).and_then(|link| link.kind.leaf());
         self.barred.contains(&slot)
             || self
@@ -439,7 +447,9 @@ impl Detours {
                 Distance::OtherCluster
             } else if is_hub(links, owner) {
                 Distance::Hub
-            } else if !owner.is_routed() && matches!(provenance, Provenance::Route(_)) {
+            } else if !owner.is_routed()
+                && (message.origin.is_stranded() || matches!(provenance, Provenance::Route(_)))
+            {
                 Distance::Server
             } else {
                 Distance::Cluster
@@ -528,6 +538,8 @@ impl Router {
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
         self.detours.note(links, matches.plain.iter().copied().filter_map(owner), &message.origin);
         self.detours.leafs = leafs;
+        self.detours.is_vacated =
+            groups.members(queue).filter_map(owner).all(|it| it.is_routed() || is_hub(links, it));
         let ways = (&*links, &self.origins, scope);
         let assess = |member| self.detours.assess(ways, owner(member)?, message, group);
         let here = self.detours.shard;
@@ -643,6 +655,7 @@ impl Router {
         message: &Message<'_>,
     ) {
         self.detours.leafs = self.leafs_for(message);
+        self.detours.is_vacated = false;
         let plain = matches.plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
         self.detours.note(links, plain.map(|plain| plain.owner), &message.origin);
     }

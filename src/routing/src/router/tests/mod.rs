@@ -468,6 +468,175 @@ fn a_refused_message_takes_no_way_to_a_nats_server_that_one_would_not_take() {
         is_ringmesh,
     };
     let route = |is_ringmesh| LinkKind::Route(RouteLink { is_ringmesh, ..RouteLink::default() });
+    for (kind, provenance, has_left, goes_on) in [
+        (gateway(false), Provenance::Gateway, false, false),
+        (gateway(false), Provenance::Gateway, true, false),
+        (gateway(false), Provenance::Local, false, true),
+        (gateway(true), Provenance::Gateway, false, true),
+        (route(false), Provenance::Hub, false, false),
+        // The hub will send no more.
+        (route(false), Provenance::Hub, true, true),
+        (route(false), Provenance::Gateway, false, true),
+        (route(true), Provenance::Hub, false, true),
+    ] {
+        let mut shard = Shard::new(7);
+        if !has_left {
+            shard.subscribe_by(denied("q.*"), Some(GROUP));
+        }
+        let owner = if kind.is_outbound_gateway() { Owner::Gateway } else { Owner::Route };
+        let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        link.kind = kind;
+        let slot = ConnSlot::of(shard.links.insert(link));
+        for (queue, weight) in [(None, has_plain.into()), (Some(valid::name(GROUP)), 1)] {
+            let subject = valid::filter(SUBJECT);
+            let key = InterestKey { account: AccountId::GLOBAL, subject, queue };
+            shard.router.set_interest(owner(slot), key, weight);
+        }
+        for _ in 0..20 {
+            let message = message(Origin::Internal);
+            let target = shard
+                .router
+                .redirect(&mut shard.links, &message, valid::name(GROUP))
+                .map(|(target, _)| target);
+            assert_eq!(target, (!repeats).then_some(RemoteTarget::Link(slot)));
+        }
+    }
+}
+
+/// A client link with a subscribe deny rule.
+fn denied(subject: &str) -> Link {
+    let subscribe = Lists { deny: vec![subject.to_owned()], ..Lists::default() };
+    let permissions = Permissions::new(Rules { subscribe, ..Rules::default() });
+    let mut guard = Guard::new(permissions.into(), Enforcement::Strict, Holding::default);
+    assert!(guard.subscribe(b">", None));
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    link.guard = Some(Box::new(guard));
+    link
+}
+
+#[test]
+fn denied_queue_message_goes_to_each_server_twice_at_most() {
+    let mut shard = Shard::new(7);
+    shard.subscribe_by(denied("q.*"), Some(GROUP));
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    shard.router.detours.set_peer_id(ConnSlot::of(route), Some("NPEERPEER"));
+    let trail = |tags: &str| [GROUP, b" _ringmesh_trail_O", tags.as_bytes()].concat();
+    let trails = ["PEERPEER", "PEERPEERSTRANGER", "PEERPEERSTRANGERPEERPEER"].map(trail);
+    let shards = |groups| Origin::Shard {
+        tried: Tried::NONE,
+        groups,
+        route_groups: b"",
+        redirect: Redirect::Open,
+        provenance: Provenance::Route(None),
+        except: None,
+    };
+    let route = |groups| Origin::Route {
+        groups,
+        is_redirected: true,
+        leaf_cluster: None,
+        fencing: fence::Fencing::ByName,
+    };
+    let cases =
+        [(GROUP, true), (&trails[0][..], true), (&trails[1][..], true), (&trails[2][..], false)];
+    let cases =
+        cases.map(|(groups, has_more)| [(route(groups), has_more), (shards(groups), has_more)]);
+    for (origin, has_more) in cases.into_iter().flatten() {
+        assert_eq!(shard.deliver(origin), 0, "{origin:?}");
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.is_some(), has_more, "{origin:?}");
+    }
+}
+
+#[test]
+fn a_stranded_message_ends_when_its_trail_is_full() {
+    let mut shard = Shard::new(7);
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    link.kind = LinkKind::Route(RouteLink { is_ringmesh: true, ..RouteLink::default() });
+    let route = ConnSlot::of(shard.links.insert(link));
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(route), key, 1);
+    for tags in 0..2 * super::trail::TAGS_MAX {
+        let groups = [GROUP, b" _ringmesh_trail_S", &b"STRANGER".repeat(tags), b"xyz"].concat();
+        let message = message(Origin::Gateway { groups: &groups, is_redirected: true });
+        shard.router.redirect(&mut shard.links, &message, valid::name(GROUP));
+    }
+    // This server adds itself.
+    assert!(shard.received().eq([super::trail::TAGS_MAX as u64]));
+}
+
+#[test]
+fn a_stranded_message_stops_going_round_once_it_finds_no_new_place() {
+    let mut shard = Shard::new(7);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    shard.router.detours.set_peer_id(ConnSlot::of(route), Some("NPEERPEER"));
+    let circle = |rounds| "PEERPEER________".repeat(rounds);
+    // The peer has searched its leaf nodes, and the message may yet have to wait there.
+    let search = (0..20).map(|leaf| format!("PEERPEER{leaf:08}")).collect::<Vec<_>>().concat();
+    for (tags, goes_on) in [(circle(4), true), (circle(5), false), (search, true)] {
+        let groups = [GROUP, b" _ringmesh_trail_S", tags.as_bytes()].concat();
+        let message = message(Origin::Gateway { groups: &groups, is_redirected: true });
+        let target = shard.router.redirect(&mut shard.links, &message, valid::name(GROUP));
+        assert_eq!(target.is_some(), goes_on, "{tags}");
+    }
+}
+
+#[test]
+fn a_leaf_node_that_has_returned_a_message_is_tried_behind_a_peer_without_trails_too() {
+    let mut shard = Shard::new(7);
+    let [tried, untried] = ["tried", "untried"].map(|cluster| {
+        let link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        let route = ConnSlot::of(shard.links.insert(link));
+        let owner = Owner::RouteLeafs(
+            route,
+            shard.router.origins.acquire(Some(valid::name(cluster.as_bytes()))),
+        );
+        let (subject, queue) = (valid::filter(SUBJECT), Some(valid::name(GROUP)));
+        shard.router.set_interest(
+            owner,
+            InterestKey { account: AccountId::GLOBAL, subject, queue },
+            1,
+        );
+        route
+    });
+    shard.router.detours.set_peer_id(tried, Some("NPEERPEER"));
+    let groups = [GROUP, b" _ringmesh_trail_SSTRANGER"].concat();
+    let origin = Origin::Leaf {
+        slot: NOBODY,
+        cluster: Some(valid::name(b"tried")),
+        groups: Some(&groups),
+        is_redirected: true,
+        fencing: fence::Fencing::ByName,
+    };
+    for _ in 0..20 {
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.unwrap().0, RemoteTarget::Link(untried));
+    }
+}
+
+#[test]
+fn a_refused_message_takes_no_way_to_a_nats_server_that_one_would_not_take() {
+    let gateway = |is_ringmesh| LinkKind::OutboundGateway {
+        sharing: crate::router::Sharing::Nothing,
+        supports_trace_only: true,
+        is_ringmesh,
+    };
+    let route = |is_ringmesh| LinkKind::Route(RouteLink { is_ringmesh, ..RouteLink::default() });
     for (kind, provenance, goes_on) in [
         (gateway(false), Provenance::Gateway, false),
         (gateway(false), Provenance::Local, true),
@@ -496,7 +665,7 @@ fn a_refused_message_takes_no_way_to_a_nats_server_that_one_would_not_take() {
             except: None,
         };
         let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
-        assert_eq!(target.is_some(), goes_on, "{owner:?}, {provenance:?}");
+        assert_eq!(target.is_some(), goes_on, "{owner:?}, {provenance:?}, {has_left}");
     }
 }
 
