@@ -192,7 +192,9 @@ impl Prospect<'_> {
         let latency = match (is_stuck, is_tried) {
             (true, _) => u64::MAX,
             (false, true) => distance,
-            (false, false) => typical.unwrap_or(u64::MAX),
+            // Another shard's routes are one member. If the near server among them has left the
+            // group, `typical` takes dozens of responses to rise to the new distance.
+            (false, false) => typical.map_or(u64::MAX, |typical| typical.max(distance)),
         };
         Bar {
             latency: latency.saturating_add(self.wait()).saturating_mul(2),
@@ -237,4 +239,37 @@ const fn step_up(estimate: u64) -> u64 {
 fn nanos(span: Duration) -> u64 {
     const HOUR: u64 = 3600 * 1_000_000_000;
     u64::try_from(span.as_nanos()).map_or(HOUR, |nanos| nanos.min(HOUR))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_has_moved_away_yields_to_a_nearer_one() {
+        let millis = Duration::from_millis;
+        let [mut moved, near] = [1, 4].map(|round_trip| {
+            let mut estimate = Estimate::new(true);
+            estimate.set_distance(millis(round_trip));
+            estimate.on_success(millis(round_trip), 0, &mut Queueing::default());
+            estimate
+        });
+        let (mut load, health, now) = (Load::default(), Health::default(), Time::ZERO);
+        let request = load.send(now);
+        load.settle();
+        load.advance(request, now);
+        let yields = |drawn: &Estimate| {
+            let [drawn, near] = [drawn, &near].map(|estimate| Prospect {
+                estimate,
+                load: &load,
+                weight: 1,
+                health: &health,
+                now,
+            });
+            near.rank(Some(drawn.bar(false)), &mut fastrand::Rng::with_seed(7)).is_some()
+        };
+        assert!(!yields(&moved));
+        moved.set_distance(millis(12));
+        assert!(yields(&moved));
+    }
 }
