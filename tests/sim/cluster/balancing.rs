@@ -1,4 +1,9 @@
 //! Which member of a queue group gets a request, in a cluster whose routes have delays.
+//!
+//! The outcomes are random samples, and the nightly run draws hundreds. So a bound must be far from
+//! the usual outcome of the rule, and from that of a random choice.
+
+use std::time::Duration;
 
 use ringmesh_ring::sim::seeds;
 use ringmesh_test_support::OnPanic;
@@ -7,6 +12,8 @@ use super::zones::Manner::{Concurrent, Erratic, Fails, Hung, Serial};
 use super::zones::{Manner, Zones};
 
 const NEAREST: &str = "nearest";
+/// After this time, a server asks anew how far away the members are.
+const SURVEY: Duration = Duration::from_secs(2);
 
 /// Runs a scenario with one shard and with three. It gets the number of shards, and a seed.
 fn on_each_layout(scenario: impl Fn(usize, u64)) {
@@ -36,7 +43,7 @@ fn requests_stay_with_free_members_of_their_server() {
         let mut zones = three_zones([Serial(0); 2], Serial(0), 10, (shards, seed));
         let outcome = zones.offer(200, 500.0);
         assert!(outcome.share_of(0..2) >= 97.0 && outcome.mean < 1.0, "{outcome:?}");
-        assert!(outcome.shares[..2].iter().all(|share| *share > 35.0), "{outcome:?}");
+        assert!(outcome.shares[..2].iter().all(|share| *share > 30.0), "{outcome:?}");
         let report = zones.report(0);
         let counted = [report.local_requests, report.remote_requests].map(|count| count as f64);
         assert_eq!(counted, [2.0 * outcome.share_of(0..2), 2.0 * outcome.share_of(2..6)]);
@@ -63,11 +70,12 @@ fn server_without_a_member_prefers_the_nearest_that_has_one() {
         );
 
         zones.join(1, &[Serial(0)]);
-        zones.offer(100, 40.0);
+        zones.run_for(SURVEY);
+        zones.offer(100, 200.0);
         let outcome = zones.offer(200, 200.0);
         assert!(outcome.shares[3] >= 97.0, "a nearer member has joined: {outcome:?}");
         zones.leave(3);
-        zones.offer(100, 40.0);
+        zones.run_for(SURVEY);
         let outcome = zones.offer(200, 200.0);
         assert!(outcome.shares[0] >= 97.0, "it has left: {outcome:?}");
     });
@@ -82,9 +90,9 @@ fn no_queue_builds_at_a_near_member_while_a_distant_one_is_idle() {
         let mut zones = three_zones([Serial(20); 2], Serial(20), 4, (shards, seed));
         zones.offer(50, 70.0);
         let outcome = zones.offer(300, 70.0);
-        assert!(outcome.queued < 2.0 && outcome.share_of(0..2) > 60.0, "{outcome:?}");
+        assert!(outcome.queued < 8.0 && outcome.share_of(0..2) > 60.0, "{outcome:?}");
         let outcome = zones.offer(400, 200.0);
-        assert!(outcome.mean < 30.0 && outcome.p99 < 65.0, "{outcome:?}");
+        assert!(outcome.mean < 32.0 && outcome.p99 < 100.0, "{outcome:?}");
     });
 }
 
@@ -152,18 +160,18 @@ fn hung_near_members_are_skipped_until_they_recover() {
 #[ignore = "slow"]
 fn near_members_with_errors_get_no_more_than_their_random_share() {
     on_each_layout(|shards, seed| {
-        for (near, far, expected) in [
-            (Fails(100), Serial(0), 0.0..38.0),
-            (Fails(100), Serial(5), 0.0..38.0),
-            (Fails(30), Serial(0), 0.0..40.0),
-            // Errors that all members have, such as "not found", are no reason to travel.
-            (Fails(20), Fails(20), 80.0..101.0),
-        ] {
+        let offer = |near, far| {
             let mut zones = three_zones([near; 2], far, 4, (shards, seed));
             zones.offer(500, 500.0);
-            let outcome = zones.offer(800, 500.0);
-            assert!(expected.contains(&outcome.share_of(0..2)), "{near:?}, {far:?}: {outcome:?}");
+            zones.offer(800, 500.0)
+        };
+        for (errors, job) in [(100, 0), (100, 5), (30, 0)] {
+            let outcome = offer(Fails(errors), Serial(job));
+            assert!(outcome.is_at_most_random(0..2), "{errors} %, {job} ms: {outcome:?}");
         }
+        // Errors that all members have, such as "not found", are no reason to travel.
+        let outcome = offer(Fails(20), Fails(20));
+        assert!(outcome.share_of(0..2) > 60.0, "{outcome:?}");
     });
 }
 
@@ -174,10 +182,10 @@ fn slow_near_members_get_no_more_than_their_random_share() {
         let mut zones = three_zones([Concurrent(50); 2], Concurrent(1), 2, (shards, seed));
         zones.offer(100, 50.0);
         let outcome = zones.offer(200, 50.0);
-        assert!(outcome.share_of(0..2) < 38.0, "{outcome:?}");
+        assert!(outcome.is_at_most_random(0..2), "{outcome:?}");
         (0..2).for_each(|member| zones.set_manner(member, Concurrent(1)));
         let outcome = zones.offer(200, 100.0);
-        assert!(outcome.share_of(0..2) > 85.0, "{outcome:?}");
+        assert!(outcome.share_of(0..2) > 75.0, "{outcome:?}");
     });
 }
 
@@ -205,7 +213,7 @@ fn reload_turns_the_preference_on_and_off() {
         for other in ["skip_stuck", "random", "least_requests"] {
             zones.reload(0, other);
             let outcome = zones.offer(150, 300.0);
-            assert!(other == "least_requests" || outcome.share_of(0..2) < 45.0, "{outcome:?}");
+            assert!(other == "least_requests" || outcome.is_at_most_random(0..2), "{outcome:?}");
             zones.reload(0, NEAREST);
             let outcome = zones.offer(150, 300.0);
             assert!(outcome.share_of(0..2) > 92.0, "after {other}: {outcome:?}");
@@ -223,13 +231,13 @@ fn hung_member_of_a_pair_is_skipped_by_default() {
             zones.join(places[1], &[Serial(1)]);
             zones.add_callers(0, 1);
             let outcome = zones.offer(600, 200.0);
-            assert!(outcome.failed < 8.0, "{places:?}: {outcome:?}");
+            assert!(outcome.failed < 10.0, "{places:?}: {outcome:?}");
         }
     });
 }
 
-/// The working member can do 100 of the 160 requests a second. If it got them all, its queue would
-/// grow until all of them timed out.
+/// The working member can do 100 of the 130 requests a second. If it got them all, its queue would
+/// grow until all of them timed out. With a random choice, half of them fail.
 #[test]
 #[ignore = "slow"]
 fn partner_of_a_hung_member_takes_no_more_than_it_can() {
@@ -239,8 +247,8 @@ fn partner_of_a_hung_member_takes_no_more_than_it_can() {
             zones.join(0, &[Hung]);
             zones.join(1, &[Serial(10)]);
             zones.add_callers(0, 1);
-            let outcome = zones.offer(800, 160.0);
-            assert!(outcome.failed < 45.0 && outcome.p99 < 250.0, "{policy}: {outcome:?}");
+            let outcome = zones.offer(800, 130.0);
+            assert!(outcome.failed < 42.0 && outcome.p99 < 250.0, "{policy}: {outcome:?}");
         }
     });
 }

@@ -54,6 +54,7 @@ struct Member {
 pub struct Outcome {
     /// Each member's percentage of the requests.
     pub shares: Vec<f64>,
+    pub requests: usize,
     /// The percentage of requests that failed or timed out.
     pub failed: f64,
     /// The percentage of requests that reached a member which had a job.
@@ -172,6 +173,7 @@ impl Zones {
         latencies.sort_by(f64::total_cmp);
         Outcome {
             shares: received.into_iter().map(percent).collect(),
+            requests: count,
             failed: percent(count - latencies.len()),
             queued: percent(queued),
             mean: latencies.iter().sum::<f64>() / latencies.len() as f64,
@@ -188,7 +190,7 @@ impl Zones {
         connection
     }
 
-    fn run_for(&mut self, span: Duration) {
+    pub fn run_for(&mut self, span: Duration) {
         self.sim.run_for(span, STEPS_MAX).unwrap();
     }
 }
@@ -225,6 +227,14 @@ impl Outcome {
     /// The percentage of requests that went to these members.
     pub fn share_of(&self, members: std::ops::Range<usize>) -> f64 {
         self.shares[members].iter().sum()
+    }
+
+    /// Whether these members have got no more requests than a random choice could have given them:
+    /// the mean of the binomial distribution, plus five standard deviations.
+    pub fn is_at_most_random(&self, members: std::ops::Range<usize>) -> bool {
+        let chance = members.len() as f64 / self.shares.len() as f64;
+        let deviation = (chance * (1.0 - chance) / self.requests as f64).sqrt();
+        self.share_of(members) <= 100.0 * (chance + 5.0 * deviation)
     }
 }
 
