@@ -671,6 +671,22 @@ fn a_returned_job_tries_all_of_a_server_before_the_hub_of_another() {
 
 #[test]
 #[ignore = "slow"]
+fn a_returned_job_tries_the_cluster_before_a_leaf_node_that_may_keep_it() {
+    const PAIR: &[Layout<'_>] = &[layout(&[(2, None)], 0, &[], 1)];
+    for_each_seed(seeds(0..4), PAIR, |seed, layout| {
+        let mut world = World::start(seed, layout, true);
+        let fields = |name, more: &str| format!(r#""user":"E","pass":"E","name":"{name}"{more}"#);
+        let _keepers = [("nats", ""), ("old", r#","ringmesh":true"#)]
+            .map(|(name, more)| world.mock(0, &fields(name, more), "LS+ jobs q 1\r\n"));
+        let sender = world.mock(0, &fields("sender", &format!(",{CURRENT}")), "");
+        world.observers.clear();
+        world.publish_over(&sender, &["LMSG jobs || q _ringmesh_trail_RAAAAAAAA"]);
+        assert_eq!(world.lost(), [0; 0]);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_job_passes_a_region_that_has_just_given_up_its_link() {
     for_each_seed(seeds(0..2), &LAYOUTS[1..2], |seed, layout| {
         let mut world = World::start(seed, layout, true);

@@ -16,8 +16,8 @@
 //!
 //! The last tier has the members behind [suspected](LinkHealth::Suspected) links. Those in places
 //! that have passed the message on are in no tier: the caller [redirects](super::redirect) the
-//! message, and may then choose them. For a stranded message, so are all members but this server's
-//! own clients and leaf nodes.
+//! message, and may then choose them. A stranded message is drawn only among this server's clients
+//! and leaf nodes, and is redirected to the rest.
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;
@@ -27,7 +27,7 @@ use super::balanced::{candidate, is_balanced, service_of};
 use super::fence::Fencing;
 use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
-use super::redirect::{is_hub, link_to};
+use super::redirect::{Distance, is_vacated, link_to};
 use super::{
     InternalId, Message, Origin, Provenance, Redirect, RemoteTarget, Router, fence, is_named,
 };
@@ -301,6 +301,8 @@ impl Publication<'_> {
         let origin = if is_stranded { origin.stranded(redirect) } else { origin };
         let detour = Message { origin, ..*message };
         self.router.note_detours(self.links, matches, &detour);
+        self.router.detours.is_vacated =
+            is_vacated(self.links, groups.members(queue).filter_map(|it| self.owner(it)));
         let ways = (&*self.links, &self.router.origins, self.router.redirect_scope(&detour));
         let is_elsewhere = |owner| {
             let found = self.router.detours.assess(ways, owner, &detour, &queue.name);
@@ -503,7 +505,7 @@ impl Publication<'_> {
         let Router { detours, origins, .. } = &*self.router;
         // The caller redirects to these members, if no other is left.
         let is_put_off = || {
-            let is_beyond = || owner.is_routed() || owner.is_gateway() || is_hub(self.links, owner);
+            let is_beyond = || Distance::of(self.links, owner, &message.origin) != Distance::Server;
             rank != Rank::Suspected
                 && (detours.tried_at(self.links, origins, owner) > 0
                     || (message.origin.is_stranded() && is_beyond()))

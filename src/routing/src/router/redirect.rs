@@ -110,8 +110,9 @@ pub struct Detours {
     is_spent: bool,
     /// How the current message has entered this cluster, if it is [refused](Redirect::Refused).
     refusal: Option<Entry>,
-    /// This server has no client or leaf node left in the group of the current message.
-    is_vacated: bool,
+    /// This server is known to have no client or leaf node left in the group for which the current
+    /// message is redirected.
+    pub(super) is_vacated: bool,
     /// The leaf node connections that the current message may take.
     leafs: Leafs,
     /// The time at which this shard's suspected links count as tried.
@@ -172,12 +173,13 @@ pub(super) struct Drawbacks {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Distance {
+pub(super) enum Distance {
     /// The target is a client or leaf node of this server, and the message is stranded or has come
     /// over a route. All such members must have their turn before the message leaves: the next
     /// server takes this one for tried, and may give the message to a hub that keeps it.
     Server,
     Cluster,
+    /// The target is behind a gateway, or is a leaf node that would not return the message.
     OtherCluster,
     /// A hub may keep the message. If it returns it, the message counts as the hub's, and is barred
     /// from gateways and isolated leaf nodes.
@@ -186,6 +188,30 @@ enum Distance {
 
 impl Distance {
     const COUNT: usize = 4;
+
+    pub(super) fn of(links: &LinkTable, owner: Owner, origin: &Origin<'_>) -> Self {
+        let may_keep = || {
+            let kind = link_to(owner).and_then(|slot| links.at(slot)).map(|link| &link.kind);
+            kind.is_some_and(|it| {
+                !it.is_ringmesh() || it.leaf().is_some_and(|it| !it.takes_stranded)
+            })
+        };
+        if owner.is_gateway() {
+            Self::OtherCluster
+        } else if is_hub(links, owner) {
+            Self::Hub
+        } else if owner.is_routed() {
+            Self::Cluster
+        } else if matches!(origin.provenance(), Provenance::Route(_)) {
+            Self::Server
+        } else if !origin.is_stranded() {
+            Self::Cluster
+        } else if may_keep() {
+            Self::OtherCluster
+        } else {
+            Self::Server
+        }
+    }
 }
 
 impl Drawbacks {
@@ -242,6 +268,7 @@ impl Detours {
     /// are its subscribers outside queue groups.
     fn note(&mut self, links: &LinkTable, plain: impl Iterator<Item = Owner>, origin: &Origin<'_>) {
         let is_foreign = |slot: &ConnSlot| links.at(*slot).is_some_and(|it| !it.kind.is_ringmesh());
+        self.is_vacated = false;
         self.barred.clear();
         self.barred.extend(plain.filter_map(link_to).filter(is_foreign));
         self.steps.clear();
@@ -339,8 +366,9 @@ impl Detours {
     /// been there too often, or must not take the link that leads there.
     pub(super) fn is_barred(&self, links: &LinkTable, owner: Owner) -> bool {
         let Some(slot) = link_to(owner) else { return false };
-        // A server without members soon gets no more messages, so these cannot circle. If its last
-        // worker drains, a hub's jobs may have no other way than to a peer that is a nats-server.
+        // If this server's last worker drains, the hub's jobs in flight may have no other way than
+        // to a peer that is a nats-server. They cannot circle, because the hub soon sends no more.
+        // The peer must have a client in the group: its leaf nodes may be isolated from the hub.
         let is_harmless = self.is_vacated && matches!(owner, Owner::Route(_));
         let foreign = links.at(slot).filter(|link| !link.kind.is_ringmesh() && !is_harmless);
         let leaf = links.at(slot).and_then(|link| link.kind.leaf());
@@ -443,17 +471,7 @@ impl Detours {
                 Some(LinkHealth::Suspected) => self.suspected_at,
                 Some(LinkHealth::Connected) | None => self.tried_at(links, origins, owner),
             },
-            distance: if owner.is_gateway() {
-                Distance::OtherCluster
-            } else if is_hub(links, owner) {
-                Distance::Hub
-            } else if !owner.is_routed()
-                && (message.origin.is_stranded() || matches!(provenance, Provenance::Route(_)))
-            {
-                Distance::Server
-            } else {
-                Distance::Cluster
-            },
+            distance: Distance::of(links, owner, &message.origin),
             may_be_isolated,
         };
         Some((drawbacks, target))
@@ -538,8 +556,7 @@ impl Router {
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
         self.detours.note(links, matches.plain.iter().copied().filter_map(owner), &message.origin);
         self.detours.leafs = leafs;
-        self.detours.is_vacated =
-            groups.members(queue).filter_map(owner).all(|it| it.is_routed() || is_hub(links, it));
+        self.detours.is_vacated = is_vacated(links, groups.members(queue).filter_map(owner));
         let ways = (&*links, &self.origins, scope);
         let assess = |member| self.detours.assess(ways, owner(member)?, message, group);
         let here = self.detours.shard;
@@ -655,7 +672,6 @@ impl Router {
         message: &Message<'_>,
     ) {
         self.detours.leafs = self.leafs_for(message);
-        self.detours.is_vacated = false;
         let plain = matches.plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
         self.detours.note(links, plain.map(|plain| plain.owner), &message.origin);
     }
@@ -664,6 +680,11 @@ impl Router {
         let skips_gateways = !message.origin.may_be_redirected_to_cluster();
         Scope { skips_gateways, ..self.scope(message) }
     }
+}
+
+/// Whether none of a group's `members` is a client or leaf node of this server.
+pub(super) fn is_vacated(links: &LinkTable, mut members: impl Iterator<Item = Owner>) -> bool {
+    members.all(|owner| owner.is_routed() || owner.is_gateway() || is_hub(links, owner))
 }
 
 /// Whether `owner` stands for a hub of this server.
