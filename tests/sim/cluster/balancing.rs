@@ -1,7 +1,7 @@
 //! Which member of a queue group gets a request, in a cluster whose routes have delays.
 //!
 //! The outcomes are random samples, and the nightly run draws hundreds. So a bound must be far from
-//! the usual outcome of the rule, and from that of a random choice.
+//! the usual outcome, and from the outcome without the rule that it tests.
 
 use std::time::Duration;
 
@@ -180,8 +180,9 @@ fn near_members_with_errors_get_no_more_than_their_random_share() {
 fn slow_near_members_get_no_more_than_their_random_share() {
     on_each_layout(|shards, seed| {
         let mut zones = three_zones([Concurrent(50); 2], Concurrent(1), 2, (shards, seed));
-        zones.offer(100, 50.0);
-        let outcome = zones.offer(200, 50.0);
+        // At this rate, a near member is free for four requests in five.
+        zones.offer(40, 20.0);
+        let outcome = zones.offer(150, 20.0);
         assert!(outcome.is_at_most_random(0..2), "{outcome:?}");
         (0..2).for_each(|member| zones.set_manner(member, Concurrent(1)));
         let outcome = zones.offer(200, 100.0);
