@@ -146,9 +146,11 @@ fn a_receiver_that_reads_nothing_stalls_no_client() {
     broker.write_config(&format!("trace: true, remote_syslog: \"unix://{}\"", path.display()));
     broker.signal("HUP");
     let mut client = broker.client();
-    // Far more lines than the socket and the log's queue hold.
+    // Far more lines than the socket and the log's queue hold. With a round trip for each, a busy
+    // machine would not fill the queue before the server gives up on the receiver.
     let has_given_up = poll(|| {
-        (0..3000).for_each(|_| client.flush());
+        client.send("PUB a 0\r\n\r\n".repeat(3000));
+        client.flush();
         broker.log().contains("Cannot reach syslog").then_some(())
     });
     assert!(has_given_up.is_some());
