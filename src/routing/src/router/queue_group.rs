@@ -17,7 +17,7 @@
 //! The last tier has the members behind [suspected](LinkHealth::Suspected) links. Those in places
 //! that have passed the message on are in no tier: the caller [redirects](super::redirect) the
 //! message, and may then choose them. A stranded message is drawn only among this server's clients
-//! and leaf nodes, and is redirected to the rest.
+//! and the leaf nodes that would return it, and is redirected to the rest.
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;
@@ -27,7 +27,7 @@ use super::balanced::{candidate, is_balanced, service_of};
 use super::fence::Fencing;
 use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
-use super::redirect::{Distance, is_vacated, link_to};
+use super::redirect::{Distance, link_to};
 use super::{
     InternalId, Message, Origin, Provenance, Redirect, RemoteTarget, Router, fence, is_named,
 };
@@ -301,8 +301,9 @@ impl Publication<'_> {
         let origin = if is_stranded { origin.stranded(redirect) } else { origin };
         let detour = Message { origin, ..*message };
         self.router.note_detours(self.links, matches, &detour);
-        self.router.detours.is_vacated =
-            is_vacated(self.links, groups.members(queue).filter_map(|it| self.owner(it)));
+        let Router { detours, subscriptions, .. } = &mut *self.router;
+        let members = groups.members(queue).filter_map(|it| subscriptions.get(it.id.index()));
+        detours.note_group(self.links, members.map(|it| it.owner));
         let ways = (&*self.links, &self.router.origins, self.router.redirect_scope(&detour));
         let is_elsewhere = |owner| {
             let found = self.router.detours.assess(ways, owner, &detour, &queue.name);

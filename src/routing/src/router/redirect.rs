@@ -110,9 +110,6 @@ pub struct Detours {
     is_spent: bool,
     /// How the current message has entered this cluster, if it is [refused](Redirect::Refused).
     refusal: Option<Entry>,
-    /// This server is known to have no client or leaf node left in the group for which the current
-    /// message is redirected.
-    pub(super) is_vacated: bool,
     /// The leaf node connections that the current message may take.
     leafs: Leafs,
     /// The time at which this shard's suspected links count as tried.
@@ -130,12 +127,15 @@ struct Entry {
     is_from_hub: bool,
     /// Only the server with the gateway knows this; a route does not carry it.
     is_from_gateway: bool,
+    /// This server is known to have no client or leaf node left in the message's group.
+    is_vacated: bool,
 }
 
 impl Entry {
-    /// Whether a nats-server would pass the message on over `link`. Another nats-server relies on
-    /// that rule alone to end the message, and to keep it from isolated leaf nodes.
-    fn is_passed_by_nats_server(self, link: &Link) -> bool {
+    /// Whether the message may go to `owner`, behind a `link` to a nats-server. It may if a
+    /// nats-server would pass it on there, because the peer relies on that rule alone to end the
+    /// message, and to keep it from isolated leaf nodes.
+    fn may_go_to_nats_server(self, owner: Owner, link: &Link) -> bool {
         match link.kind.leaf() {
             // It can tell that a message would return to its hub only by the hub's cluster name.
             Some(hub) if hub.cluster == HUBS => !self.is_from_hub || hub.hub_cluster.is_none(),
@@ -143,7 +143,10 @@ impl Entry {
                 leaf.cluster_name.as_ref().map(|it| Tag::of_name(it)) != self.leaf_cluster
             }
             None if link.kind.is_outbound_gateway() => !self.is_from_gateway,
-            None => !self.is_from_hub,
+            // If this server's last worker drains, the hub's jobs in flight may have no other way.
+            // They cannot circle, because the hub soon sends no more. The peer must have a client
+            // in the group: its leaf nodes may be isolated from the hub.
+            None => !self.is_from_hub || (self.is_vacated && matches!(owner, Owner::Route(_))),
         }
     }
 }
@@ -176,7 +179,8 @@ pub(super) struct Drawbacks {
 pub(super) enum Distance {
     /// The target is a client or leaf node of this server, and the message is stranded or has come
     /// over a route. All such members must have their turn before the message leaves: the next
-    /// server takes this one for tried, and may give the message to a hub that keeps it.
+    /// server takes this one for tried, and may give the message to a hub that keeps it. A leaf
+    /// node that may itself keep the message counts only after a route.
     Server,
     Cluster,
     /// The target is behind a gateway, or is a leaf node that would not return the message.
@@ -234,7 +238,6 @@ impl Detours {
             steps: Vec::new(),
             is_spent: false,
             refusal: None,
-            is_vacated: false,
             leafs: Leafs::All,
             suspected_at: 0,
             first_trail: Name::from_static("_").into(),
@@ -268,7 +271,6 @@ impl Detours {
     /// are its subscribers outside queue groups.
     fn note(&mut self, links: &LinkTable, plain: impl Iterator<Item = Owner>, origin: &Origin<'_>) {
         let is_foreign = |slot: &ConnSlot| links.at(*slot).is_some_and(|it| !it.kind.is_ringmesh());
-        self.is_vacated = false;
         self.barred.clear();
         self.barred.extend(plain.filter_map(link_to).filter(is_foreign));
         self.steps.clear();
@@ -278,6 +280,7 @@ impl Detours {
             leaf_cluster: provenance.leaf_cluster().map(|name| Tag::of_name(name)),
             is_from_hub: provenance == Provenance::Hub || self.names_hub(origin),
             is_from_gateway: provenance == Provenance::Gateway,
+            is_vacated: false,
         });
         let steps = &self.steps;
         let rounds = if origin.is_stranded() {
@@ -297,6 +300,18 @@ impl Detours {
             // The message has few visits, so it passes these links only once, for an untried way.
             usize::from(!steps.contains(&self.own))
         };
+    }
+
+    /// Adds the `members` of the group for which the [noted](Self::note) message is redirected.
+    pub(super) fn note_group(
+        &mut self,
+        links: &LinkTable,
+        mut members: impl Iterator<Item = Owner>,
+    ) {
+        if let Some(entry) = &mut self.refusal {
+            entry.is_vacated =
+                members.all(|it| it.is_routed() || it.is_gateway() || is_hub(links, it));
+        }
     }
 
     fn connection(&self, link: Token) -> Tag {
@@ -366,17 +381,13 @@ impl Detours {
     /// been there too often, or must not take the link that leads there.
     pub(super) fn is_barred(&self, links: &LinkTable, owner: Owner) -> bool {
         let Some(slot) = link_to(owner) else { return false };
-        // If this server's last worker drains, the hub's jobs in flight may have no other way than
-        // to a peer that is a nats-server. They cannot circle, because the hub soon sends no more.
-        // The peer must have a client in the group: its leaf nodes may be isolated from the hub.
-        let is_harmless = self.is_vacated && matches!(owner, Owner::Route(_));
-        let foreign = links.at(slot).filter(|link| !link.kind.is_ringmesh() && !is_harmless);
+        let foreign = links.at(slot).filter(|link| !link.kind.is_ringmesh());
         let leaf = links.at(slot).and_then(|link| link.kind.leaf());
         self.barred.contains(&slot)
             || self
                 .refusal
                 .zip(foreign)
-                .is_some_and(|(it, link)| !it.is_passed_by_nats_server(link))
+                .is_some_and(|(it, link)| !it.may_go_to_nats_server(owner, link))
             || (self.is_spent
                 && self.place_behind(links, slot).is_some_and(|it| self.steps.contains(&it)))
             || (matches!(owner, Owner::Gateway(_)) && self.is_from_hub())
@@ -556,7 +567,7 @@ impl Router {
         let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
         self.detours.note(links, matches.plain.iter().copied().filter_map(owner), &message.origin);
         self.detours.leafs = leafs;
-        self.detours.is_vacated = is_vacated(links, groups.members(queue).filter_map(owner));
+        self.detours.note_group(links, groups.members(queue).filter_map(owner));
         let ways = (&*links, &self.origins, scope);
         let assess = |member| self.detours.assess(ways, owner(member)?, message, group);
         let here = self.detours.shard;
@@ -680,11 +691,6 @@ impl Router {
         let skips_gateways = !message.origin.may_be_redirected_to_cluster();
         Scope { skips_gateways, ..self.scope(message) }
     }
-}
-
-/// Whether none of a group's `members` is a client or leaf node of this server.
-pub(super) fn is_vacated(links: &LinkTable, mut members: impl Iterator<Item = Owner>) -> bool {
-    members.all(|owner| owner.is_routed() || owner.is_gateway() || is_hub(links, owner))
 }
 
 /// Whether `owner` stands for a hub of this server.

@@ -507,6 +507,39 @@ fn a_refused_message_takes_no_way_to_a_nats_server_that_one_would_not_take() {
 }
 
 #[test]
+fn members_elsewhere_do_not_keep_a_drained_hubs_message_from_a_nats_server() {
+    let gateway = LinkKind::OutboundGateway {
+        sharing: crate::router::Sharing::Nothing,
+        supports_trace_only: true,
+        is_ringmesh: true,
+    };
+    let route = |is_ringmesh| LinkKind::Route(RouteLink { is_ringmesh, ..RouteLink::default() });
+    for other in [gateway, route(true)] {
+        let mut shard = Shard::new(7);
+        let [peer, _] = [(route(false), false), (other, true)].map(|(kind, is_suspected)| {
+            let owner = if kind.is_outbound_gateway() { Owner::Gateway } else { Owner::Route };
+            let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+            (link.kind, link.is_suspected) = (kind, is_suspected);
+            let slot = ConnSlot::of(shard.links.insert(link));
+            let (subject, queue) = (valid::filter(SUBJECT), Some(valid::name(GROUP)));
+            let key = InterestKey { account: AccountId::GLOBAL, subject, queue };
+            shard.router.set_interest(owner(slot), key, 1);
+            slot
+        });
+        let origin = Origin::Shard {
+            tried: Tried::NONE,
+            groups: GROUP,
+            route_groups: b"",
+            redirect: Redirect::Refused,
+            provenance: Provenance::Hub,
+            except: None,
+        };
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.map(|(target, _)| target), Some(RemoteTarget::Link(peer)));
+    }
+}
+
+#[test]
 fn a_message_that_is_shed_for_a_slow_member_is_not_refused() {
     for is_slow in [false, true] {
         let mut shard = Shard::new(7);
