@@ -687,6 +687,23 @@ fn a_returned_job_tries_the_cluster_before_a_leaf_node_that_may_keep_it() {
 
 #[test]
 #[ignore = "slow"]
+fn a_returned_job_reaches_any_leaf_node_that_imports_it() {
+    for_each_seed(seeds(0..4), &[layout(&[TOP], 0, &[], 0)], |seed, layout| {
+        for kind in ["", r#","ringmesh":true"#, &format!(",{CURRENT}")] {
+            let mut world = World::start(seed, layout, false);
+            let fields = format!(r#""user":"I","pass":"I","name":"importer"{kind}"#);
+            let importer = world.mock(0, &fields, "LS+ pre.x.jobs q 1\r\n");
+            let fields = format!(r#""user":"E","pass":"E","name":"sender",{CURRENT}"#);
+            let sender = world.mock(0, &fields, "LS+ x.jobs q 1\r\n");
+            world.publish_over(&sender, &["LMSG x.jobs || q _ringmesh_trail_RAAAAAAAA"]);
+            let output = String::from_utf8(importer.take()).unwrap();
+            assert_eq!(output.matches("LMSG pre.x.jobs").count(), OUTAGE, "{kind}");
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_job_passes_a_region_that_has_just_given_up_its_link() {
     for_each_seed(seeds(0..2), &LAYOUTS[1..2], |seed, layout| {
         let mut world = World::start(seed, layout, true);

@@ -16,8 +16,8 @@
 //!
 //! The last tier has the members behind [suspected](LinkHealth::Suspected) links. Those in places
 //! that have passed the message on are in no tier: the caller [redirects](super::redirect) the
-//! message, and may then choose them. A stranded message is drawn only among this server's clients
-//! and the leaf nodes that would return it, and is redirected to the rest.
+//! message, and may then choose them. A stranded message is drawn only among the members on [this
+//! server](Distance::Server), and is redirected to the rest.
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
 use ringmesh_base::report::LinkHealth;

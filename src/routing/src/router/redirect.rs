@@ -179,11 +179,11 @@ pub(super) struct Drawbacks {
 pub(super) enum Distance {
     /// The target is a client or leaf node of this server, and the message is stranded or has come
     /// over a route. All such members must have their turn before the message leaves: the next
-    /// server takes this one for tried, and may give the message to a hub that keeps it. A leaf
-    /// node that may itself keep the message counts only after a route.
+    /// server takes this one for tried, and may give the message to a hub that keeps it.
     Server,
     Cluster,
-    /// The target is behind a gateway, or is a leaf node that would not return the message.
+    /// The target is behind a gateway, or is a leaf node that would not return the message. After a
+    /// route, such a leaf node counts as `Server`, since a nats-server would give it the message.
     OtherCluster,
     /// A hub may keep the message. If it returns it, the message counts as the hub's, and is barred
     /// from gateways and isolated leaf nodes.
@@ -194,8 +194,9 @@ impl Distance {
     const COUNT: usize = 4;
 
     pub(super) fn of(links: &LinkTable, owner: Owner, origin: &Origin<'_>) -> Self {
+        // A leaf node in an importing account must not be put off: only a draw can reach it.
         let may_keep = || {
-            let kind = link_to(owner).and_then(|slot| links.at(slot)).map(|link| &link.kind);
+            let kind = owner.link().and_then(|slot| links.at(slot)).map(|link| &link.kind);
             kind.is_some_and(|it| {
                 !it.is_ringmesh() || it.leaf().is_some_and(|it| !it.takes_stranded)
             })

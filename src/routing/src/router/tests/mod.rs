@@ -529,11 +529,14 @@ fn members_elsewhere_do_not_keep_a_drained_hubs_message_from_a_nats_server() {
         let origin = Origin::Shard {
             tried: Tried::NONE,
             groups: GROUP,
-            route_groups: b"",
+            route_groups: GROUP,
             redirect: Redirect::Refused,
             provenance: Provenance::Hub,
             except: None,
         };
+        let outcome = shard.router.publish(&mut shard.links, &message(origin));
+        assert_eq!(outcome.stranded_in(GROUP), Some(Redirect::Refused));
+        assert_eq!(shard.received().sum::<u64>(), 0);
         let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
         assert_eq!(target.map(|(target, _)| target), Some(RemoteTarget::Link(peer)));
     }
