@@ -69,9 +69,25 @@ class Link:
                 self.down += is_down * len(data)
                 due = max(due, time.monotonic() - 0.05) + len(data) / (self.rate or 1e12)
                 await asyncio.sleep(due - time.monotonic())
-                queue.put_nowait((due + self.delay, data))
+                queue.put_nowait((due + self.delay, self.alter(data)))
         queue.put_nowait(None)
         await delivering
+
+    def alter(self, data):
+        return data
+
+
+class LateInterest(Link):
+    """Leaves the first chunks of a restore without a subscriber, as a nats-server cluster can."""
+
+    misses = 2
+
+    def alter(self, data):
+        pattern, unheard = rb"PUB \$JS\.SNAPSHOT\.RESTORE\.", b"PUB unheard."
+        if self.misses:
+            data, count = re.subn(pattern, unheard, data, count=self.misses)
+            self.misses -= count
+        return data
 
 
 async def exchange(server, lines, until):
@@ -134,6 +150,15 @@ class Links(Fixture):
             await self.store(f"S{number}", 3, 1_000_000)
         new = await Link(self.new, RATE).start(self)
         self.assertNotIn("trying again", await self.tool(CUTOVER, self.old, new))
+
+    @unittest.skipIf(OLDER, "it can only be the origin")
+    async def test_a_restore_waits_until_nats_server_routes_its_chunks(self):
+        await ensure_stream(self.new.client, "LOG", num_replicas=SERVERS)
+        await eventually(lambda: self.publish(self.new.client, "LOG.a"))
+        destination = await LateInterest(self.old).start(self)
+        self.assertNotIn("trying again", await self.tool(CUTOVER, self.new, destination))
+        self.assertEqual(destination.misses, 0)
+        await await_count(self.old.client, "LOG", 1)
 
     async def test_a_catch_up_over_a_narrow_link_repeats_nothing(self):
         await self.store("LOG", 1, 10)

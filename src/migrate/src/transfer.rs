@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use ringmesh_base::backup::{MAGIC, Record};
 use ringmesh_transport::Level;
-use ringmesh_transport::s2::{Decoder, Encoder, Progress};
+use ringmesh_transport::s2::{Decoder, Encoder, IDENTIFIER, Progress};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::api::{RESPONSE_TIMEOUT, System};
+use crate::api::{POLL_INTERVAL, RESPONSE_TIMEOUT, System};
 use crate::archive::{self, Entry};
 use crate::budget::Share;
 use crate::client::{Client, Subscriber};
@@ -236,6 +236,26 @@ fn out_of_order() -> Error {
     Error::unavailable("the entries of a snapshot are out of order")
 }
 
+/// Waits until chunks on the `subject` of a restore have a subscriber.
+///
+/// In a nats-server cluster, the response that names the subject can overtake the subscription,
+/// which takes another route. The first chunk would then be dropped. The probe is a stream
+/// identifier, because a decoder accepts any number of those.
+async fn await_interest(system: &System, subject: &str) -> Result<()> {
+    // After five seconds, the server has given up on the restore.
+    let deadline = Instant::now() + 5 * IDLE_MAX;
+    while Instant::now() < deadline {
+        let mut probe = system.client.request(subject, IDENTIFIER)?;
+        // The response may be queued behind a download for longer than the server would wait.
+        let Ok(response) = timeout(IDLE_MAX, probe.next()).await else { break };
+        if response.map_err(|error| error.about(system.role))?.status().is_none() {
+            break;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 /// A restore that is being sent. If it is dropped, the server gives up on it after a while.
 pub(crate) struct Restore<'a> {
     system: &'a System,
@@ -261,6 +281,9 @@ impl<'a> Restore<'a> {
             Err(error) if error.kind == Kind::Api(NAME_IN_USE) => return Ok(None),
             response => response?,
         };
+        if system.is_nats_server() {
+            await_interest(system, &response.deliver_subject).await?;
+        }
         let mut restore = Self {
             system,
             subject: response.deliver_subject,

@@ -26,7 +26,7 @@ pub use decoder::{Decoder, Progress};
 pub use encoder::Encoder;
 
 /// The S2 stream identifier chunk.
-const IDENTIFIER: &[u8; 10] = b"\xff\x06\x00\x00S2sTwO";
+pub const IDENTIFIER: &[u8; 10] = b"\xff\x06\x00\x00S2sTwO";
 
 /// The body of a Snappy stream identifier.
 const SNAPPY: &[u8; 6] = b"sNaPpY";
