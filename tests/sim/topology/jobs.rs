@@ -691,9 +691,11 @@ fn a_returned_job_reaches_any_leaf_node_that_imports_it() {
     for_each_seed(seeds(0..4), &[layout(&[TOP], 0, &[], 0)], |seed, layout| {
         for kind in ["", r#","ringmesh":true"#, &format!(",{CURRENT}")] {
             let mut world = World::start(seed, layout, false);
-            let fields = format!(r#""user":"I","pass":"I","name":"importer"{kind}"#);
+            // The leaf node that returns the job has a connection for each account.
+            let fields = format!(r#""user":"I","pass":"I","name":"edge","cluster":"edge"{kind}"#);
             let importer = world.mock(0, &fields, "LS+ pre.x.jobs q 1\r\n");
-            let fields = format!(r#""user":"E","pass":"E","name":"sender",{CURRENT}"#);
+            let fields =
+                format!(r#""user":"E","pass":"E","name":"edge","cluster":"edge",{CURRENT}"#);
             let sender = world.mock(0, &fields, "LS+ x.jobs q 1\r\n");
             world.publish_over(&sender, &["LMSG x.jobs || q _ringmesh_trail_RAAAAAAAA"]);
             let output = String::from_utf8(importer.take()).unwrap();

@@ -139,6 +139,8 @@ impl Entry {
         match link.kind.leaf() {
             // It can tell that a message would return to its hub only by the hub's cluster name.
             Some(hub) if hub.cluster == HUBS => !self.is_from_hub || hub.hub_cluster.is_none(),
+            // In another account, the message is new even to the cluster that has sent it.
+            Some(_) if matches!(owner, Owner::Import(_)) => true,
             Some(leaf) => {
                 leaf.cluster_name.as_ref().map(|it| Tag::of_name(it)) != self.leaf_cluster
             }
