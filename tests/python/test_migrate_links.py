@@ -5,6 +5,7 @@ The origin is `OLDER` if that is set, and else `PEER`. See `test_migrate` for th
 
 import asyncio
 import contextlib
+import functools
 import json
 import re
 import time
@@ -78,16 +79,16 @@ class Link:
 
 
 class LateInterest(Link):
-    """Leaves the first chunks of a restore without a subscriber, as a nats-server cluster can."""
+    """Leaves the first chunk of a restore without a subscriber, as a nats-server cluster can."""
 
-    misses = 2
+    has_missed = False
 
     def alter(self, data):
-        pattern, unheard = rb"PUB \$JS\.SNAPSHOT\.RESTORE\.", b"PUB unheard."
-        if self.misses:
-            data, count = re.subn(pattern, unheard, data, count=self.misses)
-            self.misses -= count
-        return data
+        chunk = b"PUB $JS.SNAPSHOT.RESTORE."
+        if self.has_missed or chunk not in data:
+            return data
+        self.has_missed = True
+        return data.replace(chunk, b"PUB unheard.", 1)
 
 
 async def exchange(server, lines, until):
@@ -151,14 +152,16 @@ class Links(Fixture):
         new = await Link(self.new, RATE).start(self)
         self.assertNotIn("trying again", await self.tool(CUTOVER, self.old, new))
 
-    @unittest.skipIf(OLDER, "it can only be the origin")
-    async def test_a_restore_waits_until_nats_server_routes_its_chunks(self):
-        await ensure_stream(self.new.client, "LOG", num_replicas=SERVERS)
-        await eventually(lambda: self.publish(self.new.client, "LOG.a"))
-        destination = await LateInterest(self.old).start(self)
-        self.assertNotIn("trying again", await self.tool(CUTOVER, self.new, destination))
-        self.assertEqual(destination.misses, 0)
-        await await_count(self.old.client, "LOG", 1)
+    async def test_a_restore_waits_until_its_chunks_have_a_subscriber(self):
+        moves = [("THERE", self.old, self.new), ("BACK", self.new, self.old)]
+        for name, origin, destination in moves[:1] if OLDER else moves:
+            await ensure_stream(origin.client, name, num_replicas=SERVERS)
+            await eventually(functools.partial(self.publish, origin.client, f"{name}.a"))
+            link = await LateInterest(destination).start(self)
+            output = await self.tool(f"{CUTOVER} --stream {name}", origin, link)
+            self.assertNotIn("ended a restore", output)
+            self.assertTrue(link.has_missed)
+            await await_count(destination.client, name, 1)
 
     async def test_a_catch_up_over_a_narrow_link_repeats_nothing(self):
         await self.store("LOG", 1, 10)

@@ -239,8 +239,9 @@ fn out_of_order() -> Error {
 /// Waits until chunks on the `subject` of a restore have a subscriber.
 ///
 /// In a nats-server cluster, the response that names the subject can overtake the subscription,
-/// which takes another route. The first chunk would then be dropped. The probe is a stream
-/// identifier, because a decoder accepts any number of those.
+/// which takes another route. The first chunk would then be dropped. Such a cluster may also
+/// be behind a Ringmesh leaf node or hub. The probe is a stream identifier, because a decoder
+/// accepts any number of those.
 async fn await_interest(system: &System, subject: &str) -> Result<()> {
     // After five seconds, the server has given up on the restore.
     let deadline = Instant::now() + 5 * IDLE_MAX;
@@ -281,9 +282,7 @@ impl<'a> Restore<'a> {
             Err(error) if error.kind == Kind::Api(NAME_IN_USE) => return Ok(None),
             response => response?,
         };
-        if system.is_nats_server() {
-            await_interest(system, &response.deliver_subject).await?;
-        }
+        await_interest(system, &response.deliver_subject).await?;
         let mut restore = Self {
             system,
             subject: response.deliver_subject,
