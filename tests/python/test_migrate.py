@@ -40,6 +40,7 @@ DENIED = {
     "no_delete": "$JS.API.STREAM.MSG.DELETE",
     "no_ack": "$JS.ACK",
     "no_chunk_ack": "$JS.SNAPSHOT.ACK",
+    "no_chunk": "$JS.SNAPSHOT.RESTORE",
 }
 STREAMS = {
     "LOG": {"duplicate_window": HOUR},
@@ -726,7 +727,9 @@ class Migrate(Fixture):
         new = await self.serve(COMMAND, "new")
         for user, subject in DENIED.items():
             line = DRY_RUN.replace("nats://new:4222", new.url.replace("//", f"//{user}:secret@"))
-            self.assertIn(f'Publish to "{subject}.', await self.tool(line, old, new, expect=1))
+            output = await self.tool(line, old, new, expect=1)
+            self.assertIn(f'Publish to "{subject}.', output)
+            self.assertNotIn("cannot move", output)
 
     async def test_there_and_back(self):
         old = await self.serve(PEER, "old")

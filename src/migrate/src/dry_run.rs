@@ -122,6 +122,8 @@ async fn check_destination_permissions(destination: &System, steps: &[&Move]) ->
     let name = stand_in_name("");
     let call = |call: &str| destination.subject(&format!("{call}.{name}"));
     let mut subjects = vec![call("STREAM.SNAPSHOT"), idle_chunk_ack(&name)];
+    // A stand-in needs this one too, but would wait a minute, and then be reported as refused.
+    subjects.push(format!("$JS.SNAPSHOT.RESTORE.{name}.none"));
     let mut filters = Vec::new();
     let live = || steps.iter().filter(|step| step.method == Method::Live);
     if live().next().is_some() {
