@@ -214,11 +214,8 @@ impl Rollout {
     fn observe(&mut self) {
         let cluster = &self.cluster;
         let Some(controller) = cluster.metadata_leader() else { return };
-        let is_assigned = |group, server: usize| {
-            let mut replicas =
-                cluster.node(controller).catalog().get(group).unwrap().replicas.iter();
-            replicas.any(|replica| replica.member.node == self.ids[server])
-        };
+        let replicas =
+            |group| cluster.node(controller).catalog().get(group).unwrap().replicas.iter();
         for group in self.groups.iter().copied() {
             for server in self.present.iter().chain(&self.away).copied() {
                 let status = cluster.status(server, group);
@@ -239,12 +236,17 @@ impl Rollout {
                 let seq = copy.committed_seq();
                 let body = body(copy, seq).filter(|body| body.len() == size_of::<u64>());
                 // A server that is cut off still has its copy after a scale-down has dropped it.
-                if is_assigned(group, server) && copy.is_consistent() && body.is_some() {
+                // A later scale-up may choose that server again, but for a new replica.
+                let is_assigned =
+                    replicas(group).any(|it| it.member.replica == status.identity.replica);
+                if is_assigned && copy.is_consistent() && body.is_some() {
                     self.commits.insert((group, server), Commit { epoch, seq, body });
                 }
             }
         }
-        self.commits.retain(|(group, server), _| is_assigned(*group, *server));
+        self.commits.retain(|(group, server), _| {
+            replicas(*group).any(|it| it.member.node == self.ids[*server])
+        });
     }
 
     fn forget(&mut self, server: usize) {
