@@ -160,7 +160,10 @@ impl Responder {
         let mut reader = BufReader::new(&stream);
         let lines = (&mut reader).lines().map_while(Result::ok);
         let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-        let mut path = head[0].split(' ').nth(1).unwrap().rsplit('/');
+        let target = head[0].split(' ').nth(1).unwrap().trim_start_matches("http://");
+        // nats-server does not escape the slashes of its base64.
+        let mut path = target.splitn(3, '/').skip(1);
+        let issuer = path.next().unwrap();
         let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: "));
         let request = if let Some(length) = length {
             let mut body = vec![0; length.parse().unwrap()];
@@ -171,7 +174,6 @@ impl Responder {
                 percent_encoding::percent_decode_str(path.next().unwrap()).collect();
             BASE64.decode(&text).unwrap()
         };
-        let issuer = path.next().unwrap();
         self.requests.fetch_add(1, SeqCst);
         let mode = self.mode.lock().unwrap();
         let signer = match *mode {
@@ -194,8 +196,9 @@ impl Responder {
             assert!(output.as_ref().unwrap().status.success(), "{output:?}");
         }
         let body = std::fs::read(home.join("response")).unwrap();
-        let head =
-            format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n", body.len());
+        // Without `Connection`, nats-server may send its next request while this one closes.
+        let fields = "Connection: close\r\nTransfer-Encoding: chunked";
+        let head = format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n{:x}\r\n", body.len());
         // The server may have given up.
         let _ = stream.write_all(&[head.as_bytes(), &body, b"\r\n0\r\n\r\n"].concat());
     }
