@@ -160,10 +160,7 @@ impl Responder {
         let mut reader = BufReader::new(&stream);
         let lines = (&mut reader).lines().map_while(Result::ok);
         let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-        let target = head[0].split(' ').nth(1).unwrap().trim_start_matches("http://");
-        // nats-server does not escape the slashes of its base64.
-        let mut path = target.splitn(3, '/').skip(1);
-        let issuer = path.next().unwrap();
+        let mut path = head[0].split(' ').nth(1).unwrap().rsplit('/');
         let length = head.iter().find_map(|line| line.strip_prefix("Content-Length: "));
         let request = if let Some(length) = length {
             let mut body = vec![0; length.parse().unwrap()];
@@ -174,6 +171,7 @@ impl Responder {
                 percent_encoding::percent_decode_str(path.next().unwrap()).collect();
             BASE64.decode(&text).unwrap()
         };
+        let issuer = path.next().unwrap();
         self.requests.fetch_add(1, SeqCst);
         let mode = self.mode.lock().unwrap();
         let signer = match *mode {
