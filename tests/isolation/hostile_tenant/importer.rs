@@ -7,7 +7,9 @@
 
 use ringmesh_base::api::{ENDPOINTS, Object, Operation, Scope};
 use ringmesh_test_support::client::new_inbox;
-use ringmesh_test_support::{Broker, Client, Cluster, TIMEOUT, eventually, files_containing};
+use ringmesh_test_support::{
+    Broker, Client, Cluster, TIMEOUT, eventually, files_containing, now, poll,
+};
 use serde_json::{Value, json};
 
 /// The growth of a server's peak memory that an account with limits of 4 MB may cause.
@@ -112,10 +114,22 @@ fn exhaust(client: &mut Client, hoard: &[String], meanwhile: impl FnOnce()) -> u
     let inbox = new_inbox();
     let sid = client.subscribe(&inbox);
     client.publish_with_reply("$JS.API.STREAM.LIST", &inbox, "");
+    let deadline = now() + 5 * TIMEOUT;
     let list = client.message_within(sid, 5 * TIMEOUT).expect("the lists end").json();
     // Error 10008 is the server's own timeout, which a busy machine can reach.
     let is_list = list["error"].is_null() && list["streams"].is_array();
     assert!(is_list || list["error"]["err_code"] == 10008, "{}", list["error"]);
+    // After that error, or a list without a slow server's streams, the servers are still at work.
+    for name in hoard {
+        let info = format!("$JS.API.STREAM.INFO.{name}");
+        let mut is_back = || {
+            let response = client.request_within(&info, "", TIMEOUT)?;
+            response.json()["error"].is_null().then_some(())
+        };
+        while poll(&mut is_back).is_none() {
+            assert!(now() < deadline, "the lists do not end");
+        }
+    }
     let bytes = |name: &String| {
         client.js_ok(&format!("STREAM.INFO.{name}"), "")["state"]["bytes"].as_u64().unwrap()
     };
