@@ -23,6 +23,8 @@ mod streams;
 mod websocket;
 
 use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use ringmesh_test_support::client::{Client, await_interest};
 use ringmesh_test_support::tls::Authority;
@@ -108,33 +110,54 @@ fn a_leaf_node_that_reads_nothing_is_closed_as_a_slow_consumer() {
 /// Whichever shard has the publisher, in the leaf node's account or one that it imports from.
 #[test]
 fn a_full_leaf_node_connection_slows_its_publishers_and_loses_nothing() {
-    const COUNT: usize = 60;
-    let accounts = "max_pending: 2MB\nmax_pending_total: 24MB\nwrite_deadline: 1h\naccounts {\n\
+    // The leaf node reads nothing, so it counts as silent after two seconds. Its queue would then
+    // outgrow the default limit and shed at the memory limit, but it keeps to a limit that is set.
+    let accounts = "max_pending: 2MB\nwrite_deadline: 1h\n\
+        cluster { name: hub, listen: \"127.0.0.1:-1\", max_pending: 4MB }\naccounts {\n\
         A { users: [{ user: a, password: a }], exports: [{ stream: x }] }\n\
         B { users: [{ user: b, password: b }]\n\
             imports: [{ stream { account: A, subject: x } }] } }";
-    for login in [r#""user":"a","pass":"a""#, r#""user":"b","pass":"b""#] {
+    for user in ["a", "b"] {
         let hub = Hub::start(Kind::SHARDED, "", accounts);
         let mut leaf = hub.raw(r#","user":"b","pass":"b""#);
         leaf.send("LS+ x\r\nPING\r\n");
         leaf.await_text("PONG\r\n");
-        let publishers = [0, 1].map(|_| client_of(&hub.broker, login)).map(|mut publisher| {
+        let is_done = Arc::new(AtomicBool::new(false));
+        let names = ["one", "two"];
+        let publishers = names.map(|name| {
+            let login = format!(r#""user":"{user}","pass":"{user}","name":"{name}""#);
+            let (mut publisher, is_done) = (client_of(&hub.broker, &login), Arc::clone(&is_done));
             // The publisher also has a recipient that keeps up.
-            publisher.subscribe("status");
+            publisher.subscribe(name);
             std::thread::spawn(move || {
-                for _ in 0..COUNT {
-                    publisher.publish("status", "");
+                let mut sent = 0;
+                while !is_done.load(Ordering::Relaxed) {
+                    publisher.publish(name, "");
                     publisher.message();
                     publisher.publish("x", vec![b'x'; 250_000]);
+                    sent += 1;
                 }
+                publisher.publish("x", format!("sent {sent}"));
                 publisher.flush();
             })
         });
-        let varz = || hub.broker.monitor("/varz");
-        assert!(poll(|| (varz()["stalled_clients"].as_u64() > Some(1)).then_some(())).is_some());
-        (0..2 * COUNT).for_each(|_| _ = leaf.await_text("xxxxxxxx\r\n"));
+        for name in names {
+            hub.broker.await_log(&format!(r#"Client "{name}" has been held for"#));
+        }
+        is_done.store(true, Ordering::Relaxed);
+        let (mut sent, mut received) = (Vec::new(), 0);
+        while sent.len() < names.len() {
+            if leaf.await_text("\r\n").starts_with("LMSG x") {
+                let payload = leaf.await_text("\r\n");
+                match payload.strip_prefix("sent ") {
+                    Some(count) => sent.push(count.trim().parse::<usize>().unwrap()),
+                    None => received += 1,
+                }
+            }
+        }
+        assert_eq!(received, sent.iter().sum::<usize>());
         publishers.into_iter().for_each(|publisher| publisher.join().unwrap());
-        assert_eq!(varz()["slow_consumers"], 0);
+        assert_eq!(hub.broker.monitor("/varz")["slow_consumers"], 0);
     }
 }
 
