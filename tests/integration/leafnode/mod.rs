@@ -110,9 +110,9 @@ fn a_leaf_node_that_reads_nothing_is_closed_as_a_slow_consumer() {
 /// Whichever shard has the publisher, in the leaf node's account or one that it imports from.
 #[test]
 fn a_full_leaf_node_connection_slows_its_publishers_and_loses_nothing() {
-    // The leaf node reads nothing, so it counts as silent after two seconds. Its queue would then
-    // outgrow the default limit and shed at the memory limit, but it keeps to a limit that is set.
-    let accounts = "max_pending: 2MB\nwrite_deadline: 1h\n\
+    // The leaf node reads nothing, so it counts as silent after two seconds, and its queue would
+    // then grow until it sheds. `cluster.max_pending` prevents that, for leaf nodes too.
+    let accounts = "max_pending: 2MB\nmax_pending_total: 64MB\nwrite_deadline: 1h\n\
         cluster { name: hub, listen: \"127.0.0.1:-1\", max_pending: 4MB }\naccounts {\n\
         A { users: [{ user: a, password: a }], exports: [{ stream: x }] }\n\
         B { users: [{ user: b, password: b }]\n\
@@ -156,6 +156,8 @@ fn a_full_leaf_node_connection_slows_its_publishers_and_loses_nothing() {
             }
         }
         assert_eq!(received, sent.iter().sum::<usize>());
+        // Besides the queue, the socket's buffers and a mailbox hold some messages.
+        assert!(received * 250_000 < 32 << 20, "{received} messages");
         publishers.into_iter().for_each(|publisher| publisher.join().unwrap());
         assert_eq!(hub.broker.monitor("/varz")["slow_consumers"], 0);
     }

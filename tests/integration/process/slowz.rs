@@ -123,11 +123,12 @@ fn a_route_sheds_only_the_account_that_fills_it() {
     // The request is shed, but it has a responder. A status would arrive before the next message.
     ann.subscribe("inbox");
     ann.flush();
-    let stalls = || near.monitor("/varz")["stalled_clients"].as_u64();
-    let before = stalls();
+    let connz = || near.monitor("/connz?user=ann&auth=true&sort=cid&limit=1");
+    let published = || connz()["connections"][0]["in_msgs"].as_u64().unwrap();
+    let before = published();
     ann.publish_with_reply("feed", "inbox", "");
-    // With so little memory left, even a publisher of one small message has to wait.
-    assert!(poll(|| (stalls() > before).then_some(())).is_some());
+    // The request may pause its sender, which would then not respond to a flush.
+    assert!(poll(|| (published() > before).then_some(())).is_some());
     let mut other = near.login("ann", "pw");
     other.publish("inbox", "next");
     assert_eq!(ann.message().text(), "next");

@@ -298,6 +298,50 @@ fn run_with_a_cut_route(seed: u64) {
     world.cluster.end();
 }
 
+/// The route is far from its own limit, and is cut for too short a time to count as silent.
+#[test]
+fn publishers_stop_for_a_link_before_memory_runs_out() {
+    const TOTAL: usize = 2 << 20;
+    const LEN: usize = 20_000;
+    for seed in seeds(0..4) {
+        let _hint = replay_hint("publishers_stop_for_a_link_before_memory_runs_out", seed);
+        let mut world = World::with(seed, &[TOTAL], |cluster| cluster.route_max_pending = 1 << 30);
+        let far = world.cluster.shape.nodes - 1;
+        // The local subscriber keeps up, so only the link can hold a publisher.
+        let [local, remote] = [0, far].map(|node| world.subscribe_at(node, "feed", None));
+        let [heavy, light] = [(); 2].map(|()| world.connect_to(0));
+        world.cluster.run_for(STEP);
+        world.cluster.partition(0, far);
+        let mut sent = 0;
+        let mut publish = |world: &mut World, publisher: &Connection, len| {
+            let before = world.readers[local].received;
+            world.publish(publisher, "feed", len);
+            sent += 1;
+            (0..4).for_each(|_| world.step());
+            world.readers[local].received > before
+        };
+        (0..2 * TOTAL / LEN).for_each(|_| _ = publish(&mut world, &heavy, LEN));
+        let used = world.cluster.pending_bytes(0);
+        assert!((TOTAL / 4 * 3..TOTAL / 8 * 7).contains(&used), "{used} bytes");
+        assert!((0..3).all(|_| publish(&mut world, &light, 8)), "a trickle goes on");
+
+        // Pausing does not help against publishers that send one message each.
+        let mut publishers = Vec::new();
+        while world.cluster.pending_bytes(0) <= TOTAL / 8 * 7 + LEN {
+            let publisher = world.connect_to(0);
+            assert!(publish(&mut world, &publisher, LEN));
+            publishers.push(publisher);
+        }
+        assert!(!(0..3).all(|_| publish(&mut world, &light, 8)), "even a trickle stops");
+
+        world.cluster.heal(0, far);
+        (0..500).for_each(|_| world.step());
+        assert_eq!([local, remote].map(|reader| world.readers[reader].received), [sent; 2]);
+        assert_eq!(world.counters().slow_consumers(), 0);
+        world.cluster.end();
+    }
+}
+
 #[test]
 #[ignore = "takes minutes; the same checks on more seeds"]
 fn nightly_more_seeds() {
