@@ -146,7 +146,10 @@ fn vault(owner: &mut Client) -> Value {
 #[ignore = "slow"]
 fn an_importer_changes_only_consumers() {
     let imported = endpoints().filter(|(_, is_imported)| *is_imported).map(|(call, _)| call);
-    let mut cluster = Cluster::new(3, &config(imported));
+    // On a busy machine, an unoptimised server spends seconds on each stream of the hoard. With the
+    // default timeout, every attempt to create one would cost the leader its role.
+    let config = config(imported).replace("jetstream {", "jetstream { failure_timeout: 10s,");
+    let mut cluster = Cluster::new(3, &config);
     let peers: Vec<_> = cluster.nodes.iter().map(|node| node.plan.name.to_string()).collect();
     let mut owner = cluster.nodes[0].login("b", "p");
     eventually("JetStream", || !owner.request("$JS.API.INFO", "").is_no_responders());
