@@ -4,7 +4,7 @@ use std::net::{Shutdown, TcpStream};
 
 use ringmesh_test_support::client::{await_interest, encode_pub};
 use ringmesh_test_support::netns::{Namespace, Veth, available};
-use ringmesh_test_support::{Broker, Client, Kind, Listener, TIMEOUT, poll};
+use ringmesh_test_support::{Broker, Client, Kind, Listener, TIMEOUT, eventually, poll};
 use serde_json::Value;
 
 /// Stalls begin at 512 KiB. No timer closes a connection.
@@ -128,7 +128,7 @@ fn a_route_sheds_only_the_account_that_fills_it() {
     let before = published();
     ann.publish_with_reply("feed", "inbox", "");
     // The request may pause its sender, which would then not respond to a flush.
-    assert!(poll(|| (published() > before).then_some(())).is_some());
+    eventually("the server to read the request", || published() > before);
     let mut other = near.login("ann", "pw");
     other.publish("inbox", "next");
     assert_eq!(ann.message().text(), "next");
